@@ -20,7 +20,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig, TrainingConfig
-from torchtitan_diloco.outer.spec import distance, tolerance
+from torchtitan_diloco.outer.spec import loss_distance, loss_tolerance
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.model.outputs import measure, score
 
@@ -80,7 +80,7 @@ def row(model: ModelConfig) -> dict[str, float]:
     run = RunConfig(model=model, training=TrainingConfig(seq_len=128))
     reference = measure(run)
     assert reference is not None
-    limit = tolerance(reference, reference)
+    limit = loss_tolerance(reference, reference)
     arms = {
         "other kernels": [losses(run, "bfloat16", rounded_again(seed)) for seed in range(3)],
         "float8": [losses(run, "bfloat16", rounded_again(0), float8=True)],
@@ -88,7 +88,9 @@ def row(model: ModelConfig) -> dict[str, float]:
         "all norms x 1.1": [losses(run, "float32", scaled("RMSNorm", 1.1))],
         "one norm x 1.1": [losses(run, "float32", scaled("RMSNorm", 1.1, only=1))],
     }
-    worst = {arm: max(distance(reference["losses"], each) for each in passes) for arm, passes in arms.items()}
+    worst = {
+        arm: max(loss_distance(reference["losses"], each) for each in passes) for arm, passes in arms.items()
+    }
     return {"tolerance": limit} | {arm: value / limit for arm, value in worst.items()}
 
 

@@ -28,7 +28,7 @@ from torchtitan_diloco.hub.storage.store import DiskPolicy
 from torchtitan_diloco.hub.watches import Watches
 from torchtitan_diloco.net import spool_files
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_commands import Entry
+from torchtitan_diloco.net.hub_commands import AmendmentEntry
 
 CLIENT = "exchange.hub_client."
 STEP_S = 2.0
@@ -288,7 +288,7 @@ class VirtualDeployment:
         def request():
             name = f"{self.clock.now:017.6f}-{self.rng.getrandbits(32):08x}"
             with suppress(RequestError):
-                self.hub.request_amendment(Entry(name, changes))
+                self.hub.request_amendment(AmendmentEntry(name, changes))
             return True
 
         self._requests.append(request)

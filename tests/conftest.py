@@ -55,7 +55,7 @@ if "XDG_CACHE_HOME" not in os.environ:
 
 # The account's tokens stay out of the home folder too. Each process that starts tests has its own.
 TOKENS = tempfile.TemporaryDirectory(prefix="tests-tokens-")
-os.environ[tokens.FOLDER] = TOKENS.name
+os.environ[tokens.FOLDER_VARIABLE] = TOKENS.name
 tokens.account_token()  # the ordinary user of the Slurm tests can read it, but could not make it
 
 TIMEOUTS_S = {"unit": 600, "exhaustive": 600, "integration": 600, "slurm": 600}

@@ -35,7 +35,7 @@ from torchtitan_diloco.config.validation.consistency import agreed_settings, com
 from torchtitan_diloco.configure import record_changes, trainer_config
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.island.lifecycle.drain import listen
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.folder import island_name, island_of
 from torchtitan_diloco.titan.api import config_of_command_line, derive
 from torchtitan_diloco.titan.generate_catalog import inspected_base
@@ -144,7 +144,7 @@ class FlaggedConfig(DiLoCoTrainer.Config):
         assert self._origin is not None
         before = self._origin.resolved.defaults
         now = resolved.defaults
-        is_current = before == now or before.source is now.source is Source.RELEASE
+        is_current = before == now or before.source is now.source is DefaultsSource.RELEASE
         return (self if is_current else _parsed_again(resolved))._final_as_read(resolved)
 
     def _final_as_read(self, resolved: Resolved) -> Any:
@@ -167,7 +167,7 @@ def _in_folder(resolved: Resolved, folder: Path) -> Resolved:
     """Take the defaults of the run in ``folder``, if a flag or the config function has chosen it for the island."""
     if folder == island_folder(resolved.config):
         return resolved
-    return load_again(resolved, RunDefaults(at_site(resolved.config, folder), Source.RUN))
+    return load_again(resolved, RunDefaults(at_site(resolved.config, folder), DefaultsSource.RUN))
 
 
 def _parsed_again(resolved: Resolved) -> FlaggedConfig:

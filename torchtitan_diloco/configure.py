@@ -21,8 +21,8 @@ from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.outer.samples import assignment
-from torchtitan_diloco.outer.spec import TITAN_SERIES, RunDefaults, Source
-from torchtitan_diloco.store.migrations.settings import RECORDED
+from torchtitan_diloco.outer.spec import TITAN_SERIES, DefaultsSource, RunDefaults
+from torchtitan_diloco.store.migrations.settings import RECORDED_DEFAULTS
 from torchtitan_diloco.store.model_record import BOS, LONGEST_SEQUENCE
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
@@ -115,7 +115,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         written=tuple(sorted(resolved.written)),
         recorded_settings=_recorded(config, resolved.defaults, corpora),
         # Only an `IslandProcess` can read the file again, so no other caller's island asks for the run's defaults.
-        defaults=resolved.defaults if resolved.defaults.source is Source.RUN else RunDefaults(),
+        defaults=resolved.defaults if resolved.defaults.source is DefaultsSource.RUN else RunDefaults(),
         chat_encoding=config.training.chat_encoding if is_chat else "",
         **sections,
         **replaced,
@@ -178,10 +178,14 @@ def _recorded(config: RunConfig, defaults: RunDefaults, corpora: dict[str, Any])
     from torchtitan_diloco.data.reading.samples import CORPORA
 
     settings = recorded_settings(config)
-    settings |= {CORPORA: corpora, LONGEST_SEQUENCE: longest_sequence(config), RECORDED: defaults.values}
+    settings |= {
+        CORPORA: corpora,
+        LONGEST_SEQUENCE: longest_sequence(config),
+        RECORDED_DEFAULTS: defaults.values,
+    }
     record = resumed_record(config) if is_user_base(config.job.base) else None
-    if first := record and record.settings.get(assignment.RECORDED):
-        settings[assignment.RECORDED] = first
+    if first := record and record.settings.get(assignment.RECORDED_FIRST_SEQUENCE):
+        settings[assignment.RECORDED_FIRST_SEQUENCE] = first
     return settings
 
 

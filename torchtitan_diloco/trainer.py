@@ -34,7 +34,7 @@ from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.samples import assignment
-from torchtitan_diloco.outer.spec import FROZEN, as_settings
+from torchtitan_diloco.outer.spec import FROZEN, identity_settings
 from torchtitan_diloco.semi_sync.data.end_of_data import leave_without_data
 from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop, global_model
@@ -144,7 +144,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             folded = FoldedData(config.loader_ranks, config.island.id, config.semi_sync.num_islands)
             config.dataloader = folded.intercept(config.dataloader)
         identity = architecture(config.model_spec)  # before TorchTitan adapts the config to the job
-        config.agreement |= outputs.as_settings(config)  # while the device is still empty
+        config.agreement |= outputs.outputs_as_settings(config)  # while the device is still empty
         with without_message("Pipeline Parallel loss is not visible"):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)
@@ -165,7 +165,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         folder = Path(config.dump_folder)
         self.trace = self._open_trace(folder)
         self.record = record_model(config, identity, self.tokenizer, with_files=self.group.rank == 0)
-        config.agreement |= as_settings(self.record.identity)
+        config.agreement |= identity_settings(self.record.identity)
         self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
         self.slow_ranks = SlowRankWatch(self.group, self.trace, self.device)
         dims = self.parallel_dims
@@ -246,7 +246,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             record = BranchRecord(self.method, setup)
 
             def outer_state() -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-                state = parameters.marked(self.method.state(), setup.parameters)
+                state = parameters.marked_without_frozen(self.method.state(), setup.parameters)
                 return record.added_to(state, self.step)
 
             self.checkpointer.connect(outer_state, self.method.checkpoint_revision, self.trace, self.drain)
@@ -284,7 +284,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self.checkpointer.keep_earlier_final_milestone()
         # Frozen parameters are never exchanged, so the join checks that all islands have loaded the same ones.
         if self._exchanged.omitted:
-            self.config.agreement[FROZEN] = parameters.checksum(self._exchanged)
+            self.config.agreement[FROZEN] = parameters.checksum_of_frozen(self._exchanged)
         asked, is_loaded = getattr(self.checkpointer, "asked_step", (-1, False))
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every
@@ -421,11 +421,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if self.step == 0 or getattr(self.checkpointer, "began_with", None):
             digest = first_digest(batches.peek(), config.training.seq_len)
             if digest := self.group.broadcast(digest):
-                settings[assignment.RECORDED] = assignment.FirstSequence(
+                settings[assignment.RECORDED_FIRST_SEQUENCE] = assignment.FirstSequence(
                     island=config.island.id, digest=digest, loader_ranks=config.loader_ranks
                 )
-        if recorded := settings.get(assignment.RECORDED):
-            config.agreement[assignment.SETTING] = recorded
+        if recorded := settings.get(assignment.RECORDED_FIRST_SEQUENCE):
+            config.agreement[assignment.FIRST_SEQUENCE] = recorded
 
     def _attempt(self, data_iterator: Iterator[Batch], step: int) -> None:
         """Run TorchTitan's training step. The method calls this again if it discards the step."""

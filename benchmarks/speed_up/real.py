@@ -18,7 +18,7 @@ from benchmarks.speed_up.results import Outcome
 from harness.emulated_wan import Wan, address
 from harness.events import events
 from harness.settings import Settings, with_settings
-from torchtitan_diloco.observe.figures import TokenCounts, total
+from torchtitan_diloco.observe.figures import TokenCounts, total_counts
 from torchtitan_diloco.store.events import INCARNATION
 
 PORT = 29510
@@ -34,7 +34,7 @@ def counts(islands: Sequence[Path]) -> Outcome:
     commits = [event for island in islands for event in events(island, "round") if event["committed"]]
     deltas = {event["round"]: len(event["participants"]) for event in commits if "participants" in event}
     accounts = [account for island in islands for account in events(island, "account")[-1:]]
-    lost = total(msgspec.convert(account["counts"], TokenCounts) for account in accounts).lost
+    lost = total_counts(msgspec.convert(account["counts"], TokenCounts) for account in accounts).lost
     return {"slots_by_deltas": Counter(map(str, deltas.values())), "lost": lost} if deltas else {}
 
 

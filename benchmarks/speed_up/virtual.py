@@ -25,7 +25,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.observe.figures import TokenCounts, total
+from torchtitan_diloco.observe.figures import TokenCounts, total_counts
 from torchtitan_diloco.semi_sync import make_method
 
 WARM_START_RATE = 0.008
@@ -109,7 +109,7 @@ def _through_hub(run: Run, learners: Sequence[Learner]) -> tuple[Weights, Outcom
     for fragment, state in zip(sites[0].method.loop.fragments, network.hub.run.state.states, strict=True):
         for piece, values in fragment.views(state.anchor):
             weights[piece.spec.name][piece.start : piece.stop] = values
-    tokens = total(site.method.loop.token_account.counts() for site in sites)
+    tokens = total_counts(site.method.loop.token_account.counts() for site in sites)
     return weights, {
         "time": round(network.clock.now * run.batches_per_step, 1),
         "slots_by_deltas": Counter(str(len(record.participants)) for record in network.store.journal),
@@ -144,5 +144,5 @@ def _with_gossip(learners: Sequence[Learner]) -> tuple[Weights, Outcome]:
         return method.token_account.counts()
 
     with ThreadPoolExecutor(len(learners)) as pool:
-        tokens = total(list(pool.map(run_island, range(len(learners)), learners)))
+        tokens = total_counts(list(pool.map(run_island, range(len(learners)), learners)))
     return learners[0].weights, {"trained": tokens.trained, "merged": tokens.merged, "lost": tokens.lost}

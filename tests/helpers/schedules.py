@@ -18,7 +18,7 @@ from unittest import mock
 import torch
 
 from torchtitan_diloco.config.schema.diloco import MergeConfig, SemiSyncConfig
-from torchtitan_diloco.data.auditing.audit import Account, Report, audit
+from torchtitan_diloco.data.auditing.audit import IslandLedger, Report, audit
 from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger, read_reading
 from torchtitan_diloco.data.reading.streams import Picks, Source, ids_of
 from torchtitan_diloco.data.reading.walk import LeaseWalk, Walk
@@ -452,12 +452,14 @@ class Schedule:
 
     # ---- comparison ------------------------------------------------------------------------------------------------
 
-    def accounts(self) -> list[Account]:
+    def accounts(self) -> list[IslandLedger]:
         found = []
         for folder in sorted(self.folder.glob("island-*")):
             entries, broken = read_ledger(folder / IslandPaths.ledger)
             assert broken == 0
-            found.append(Account(int(folder.name[7:]), entries, read_reading(folder / IslandPaths.reading)))
+            found.append(
+                IslandLedger(int(folder.name[7:]), entries, read_reading(folder / IslandPaths.reading))
+            )
         return found
 
     def check(self) -> Report:

@@ -41,5 +41,5 @@ def corpus(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(autouse=True)
 def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Islands of this process that leave one after the other do not wait for one another."""
-    monkeypatch.setattr(timeouts, "TOGETHER_S", 0.0)
-    monkeypatch.setattr(timeouts, "MOST_S", 3.0)
+    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 0.0)
+    monkeypatch.setattr(timeouts, "MAX_DRAIN_DELAY_S", 3.0)

@@ -63,7 +63,7 @@ class Account:
 
     def start(self, module: str, *words: str, **variables: str) -> subprocess.Popen[bytes]:
         inherited = {k: v for k, v in os.environ.items() if not k.startswith(("XDG_", "TORCHINDUCTOR_"))}
-        del inherited[tokens.FOLDER]
+        del inherited[tokens.FOLDER_VARIABLE]
         own = dict.fromkeys(("HOME", "TMPDIR"), str(self.home)) | {"USER": "someone", "PYTHONPATH": str(REPO)}
         with open(self.log, "ab") as log:
             process = subprocess.Popen(

@@ -21,7 +21,7 @@ from torchtitan_diloco.store.commit_marker import checkpoints
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.outer_state import read_outer
 from torchtitan_diloco.titan.checkpoint.saving import Ranks
-from torchtitan_diloco.titan.checkpoint.selection import choose
+from torchtitan_diloco.titan.checkpoint.selection import choose_checkpoint
 
 SAVED_AT, STEPS, BUSY = 8, 16, 60
 SAVED = [2, 2]
@@ -127,7 +127,9 @@ def test_the_commit_marker_lists_the_files_of_both_ranks(folder: Path) -> None:
 @pytest.mark.parametrize("where", KILLS)
 def test_killed_in_an_async_save(where: str, folder: Path) -> None:
     saved, expected = folder / where / "checkpoint", KILLS[where][2]
-    choice = choose(saved, {"load_step": -1, "exclude_from_loading": []}, True, Ranks(), shutil.rmtree)
+    choice = choose_checkpoint(
+        saved, {"load_step": -1, "exclude_from_loading": []}, True, Ranks(), shutil.rmtree
+    )
     assert choice.seal is not None and choice.seal.step == expected
     complete = {f"step-{expected - 1}", f"step-{expected}"}
     assert complete <= {path.name for path in saved.glob("step-*")} <= complete | {"step-3"}

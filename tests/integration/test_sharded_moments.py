@@ -9,7 +9,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import balanced
 from torchtitan_diloco.outer.slots import MOMENTS
-from torchtitan_diloco.semi_sync.moment_sync import IslandMoment, prepare_state
+from torchtitan_diloco.semi_sync.moment_sync import IslandMoment, prepare_adam_state
 
 
 def copy_to_a_new_optimizer():
@@ -22,7 +22,7 @@ def copy_to_a_new_optimizer():
     gradients = {name: parameter.grad.full_tensor() for name, parameter in model.named_parameters()}
     for _ in range(3):  # with a constant gradient g, the corrected moments are g and g^2
         old.step()
-    prepare_state([new], 3)
+    prepare_adam_state([new], 3)
     for fragment in balanced(list(parameters.specs.values()), 3):
         gradient = fragment.flatten(gradients)
         for name, expected in zip(MOMENTS, (gradient, gradient.abs()), strict=True):

@@ -82,7 +82,7 @@ def test_edits_and_faulty_nodes_keep_the_place_in_the_queue(user: LoginNode, sit
     submit(user, "--slurm.time=20:00:00", "--slurm.nodes=2")
     assert (field("TimeLimit"), field("NumNodes")) == ({"20:00:00"}, {"2-2"})
     faulty = user.folder / "outputs" / "bad-nodes"
-    restarts.note(faulty, site.nodes[0], "GPU 0 has errors")
+    restarts.note_faulty_node(faulty, site.nodes[0], "GPU 0 has errors")
     submit(user, "--slurm.time=50:00", "--slurm.partition=debug")
     assert (field("Partition"), field("NumNodes"), field("ExcNodeList")) == (
         {"debug"},

@@ -6,7 +6,7 @@ from torchtitan.config import ConfigManager
 from torchtitan_diloco import config_registry
 from torchtitan_diloco.config.load import load_again, load_config
 from torchtitan_diloco.config.stored_defaults import at_site
-from torchtitan_diloco.outer.spec import HELD_OUT_FROM, RunDefaults, Source
+from torchtitan_diloco.outer.spec import HELD_OUT_FROM, DefaultsSource, RunDefaults
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -72,7 +72,7 @@ def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples
     flagged = parse(*flags)
     assert flagged.agreement[HELD_OUT_FROM] == "blocks"
     resolved = load_config(config_registry.CONFIGS / "quickstart.toml")
-    stored = RunDefaults(at_site(resolved.config, tmp_path), Source.RUN)
+    stored = RunDefaults(at_site(resolved.config, tmp_path), DefaultsSource.RUN)
     config = flagged._final(load_again(resolved, stored))
     assert config.dataloader.held_out_from == config.recorded_settings["data"]["held_out_from"] == "end"
     assert config.agreement[HELD_OUT_FROM] == "end"

@@ -17,7 +17,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import OtherDefaults, UserError
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.migrations.settings import edition_1
@@ -103,7 +103,7 @@ def test_the_runs_defaults_reach_the_trainer_with_the_functions_own_changes(ente
     def join(config):
         configs.append(config)
         if len(configs) == 1:
-            raise OtherDefaults(RunDefaults(edition_1(), Source.RUN))
+            raise OtherDefaults(RunDefaults(edition_1(), DefaultsSource.RUN))
         raise UserError("joined")
 
     monkeypatch.setattr(train, "train", join)
@@ -132,7 +132,7 @@ def counts(module, enter, monkeypatch):
         return real_open(file, *arguments, **options)
 
     def build(config):
-        assert outputs.as_settings(config)  # the trainer builds the user's model for this
+        assert outputs.outputs_as_settings(config)  # the trainer builds the user's model for this
         return config
 
     monkeypatch.setattr(train, "build", build)
@@ -170,14 +170,14 @@ def test_so_does_a_job_that_resumes_in_a_folder_that_a_flag_names(enter, counts)
     checkpoint.mkdir(parents=True)
     write_marker(checkpoint, CommitMarker(step=1, number=1, files={}, states=()))
     config = enter("small_diloco", "--output-dir" if V04 else "--dump_folder", "there")
-    assert config.defaults.source is Source.RUN
+    assert config.defaults.source is DefaultsSource.RUN
     assert config.dataloader.held_out_from == "end"
     assert counts == {"calls": 3 if V04 else 2, "reads": 1}  # see the next test
 
 
 @pytest.mark.parametrize("way", ["job.base", "changed_afterwards"])
 def test_a_second_trainer_needs_a_new_result_of_the_function_but_no_read(enter, counts, monkeypatch, way):
-    refusals = [UserError("joined"), OtherDefaults(RunDefaults(edition_1(), Source.RUN))]
+    refusals = [UserError("joined"), OtherDefaults(RunDefaults(edition_1(), DefaultsSource.RUN))]
 
     def join(config):
         raise refusals.pop()

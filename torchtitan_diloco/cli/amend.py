@@ -22,7 +22,13 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.ranges import RANGES, broken_range
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.net.hub_commands import CHOICES, Entry, RemoteAmendments, require_method, run_is_done
+from torchtitan_diloco.net.hub_commands import (
+    AMEND_CHOICES,
+    AmendmentEntry,
+    RemoteAmendments,
+    require_amendable_method,
+    run_is_done,
+)
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
@@ -35,7 +41,7 @@ from torchtitan_diloco.outer.history.amendments import (
     TOKENS,
     WEIGHTS,
 )
-from torchtitan_diloco.outer.history.in_effect import describe, new_request_id
+from torchtitan_diloco.outer.history.in_effect import describe_request, new_request_id
 from torchtitan_diloco.store.amendment_requests import ask, take_back
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
@@ -89,13 +95,13 @@ def amend_at_hub(options: AmendOptions, overrides: Sequence[str]) -> int:
         print("\n".join(map(describe_entry, hub.listing().entries)) or "the run has no amendments")
         return 0
     entry = hub.request(read_for_hub(overrides, options.weights, options.lr_scale))
-    print(f"requested: {describe(entry.changes)}", flush=True)
+    print(f"requested: {describe_request(entry.changes)}", flush=True)
     return await_adoption(hub, entry.id) if options.wait else 0
 
 
-def describe_entry(entry: Entry) -> str:
+def describe_entry(entry: AmendmentEntry) -> str:
     fate = {"pending": "pending", "adopted": f"from slot {entry.slot}", "dropped": f"dropped: {entry.reason}"}
-    return printable(f"{describe(entry.changes)} ({fate[entry.status]})")
+    return printable(f"{describe_request(entry.changes)} ({fate[entry.status]})")
 
 
 def await_adoption(hub: RemoteAmendments, name: str) -> int:
@@ -140,7 +146,7 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
             ask(island, name, changes)
     except OSError as error:
         raise unwritable(folder, error) from None
-    print(f"requested: {describe(changes)}", flush=True)
+    print(f"requested: {describe_request(changes)}", flush=True)
     return await_agreement(name, islands, tails) if options.wait else 0
 
 
@@ -156,7 +162,7 @@ def read(
     given = [key for key, origin in resolved.origins.items() if origin == COMMAND_LINE]
     changes = {key: get(config, key) for key in given if not key.startswith("job.")}  # job.* selects the run
     changes = with_options(changes, weights, len(config.data.sources), lr_scale)
-    require_amendable(config, changes, CHOICES)
+    require_amendable(config, changes, AMEND_CHOICES)
     if TOKENS in changes and load_config(file).config.training.cooldown_tokens:
         raise UserError(f"{TOKENS}: this run is a cooldown; restart it with more training.cooldown_tokens")
     if TOKENS in changes and not (changes[TOKENS] and load_config(file).config.training.tokens):
@@ -180,7 +186,7 @@ def _read_without_file(
     """Only `run` copies the file into the run's folder. Without it, the islands check the changes, as a hub would."""
     changes = read_for_hub(overrides, weights, lr_scale)
     if method := read_folders(folder).method:
-        require_method(method, changes)
+        require_amendable_method(method, changes)
     if TOKENS in changes:  # only the file shows whether the run is a cooldown
         raise UserError(
             f"{TOKENS}: {folder} has no {RunPaths.config} to check a budget against; give the run's TOML file"
@@ -196,7 +202,7 @@ def read_for_hub(overrides: Sequence[str], weights: str | None, lr_scale: float 
         if override.mistake:
             raise UserError(f"{COMMAND_LINE}: {key}: {override.mistake}")
         if key not in AMENDABLE:
-            raise UserError(f"{key} cannot be changed in a live run; {CHOICES}")
+            raise UserError(f"{key} cannot be changed in a live run; {AMEND_CHOICES}")
         try:
             changes[key] = parse_text(keys()[key], override.text)
         except WrongValue as error:
@@ -219,13 +225,13 @@ def with_options(
             )
         changes[LR_SCALE] = lr_scale
     if not changes:
-        raise UserError(f"amend: specify the changes as --section.key value; {CHOICES}")
+        raise UserError(f"amend: specify the changes as --section.key value; {AMEND_CHOICES}")
     return changes
 
 
 def require_amendable(config: RunConfig, changes: dict[str, Any], can: str) -> None:
     """Raise UserError if a setting cannot be amended with this run's method."""
-    require_method(config.semi_sync.method, changes, can)
+    require_amendable_method(config.semi_sync.method, changes, can)
 
 
 def read_weights(text: str, sources: int) -> list[float]:

@@ -10,7 +10,7 @@ from torchtitan_diloco.config.branches import with_cooldown
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.job import Job
-from torchtitan_diloco.util.units import seconds
+from torchtitan_diloco.util.units import slurm_seconds
 from torchtitan_diloco.workflows.plan.length import shortest_job_s
 from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
@@ -25,7 +25,7 @@ _OWN_OPTIONS = ("--time", "-t", "--nodes", "-N", "--ntasks", "-n", "--job-name",
 def gap_job_of(job: Job, run: RunConfig, file: Path, note: Callable[[str], None]) -> Job | None:
     """Return the gap job of a chain of ``job``; None if it would fit no smaller gap. Raises UserError."""
     gap = _with_time_min(job, run, file, note)
-    if seconds(gap.time_min) == seconds(job.time) and gap.node_range == job.node_range:
+    if slurm_seconds(gap.time_min) == slurm_seconds(job.time) and gap.node_range == job.node_range:
         return None
     note(f"slurm.backfill: the job {gap.name} asks for --time-min={gap.time_min} --nodes={gap.node_range}")
     return gap
@@ -33,7 +33,7 @@ def gap_job_of(job: Job, run: RunConfig, file: Path, note: Callable[[str], None]
 
 def _with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], None]) -> Job:
     """Return the job with ``slurm.time_min``, or else with the shortest job that `plan` predicts. Raises UserError."""
-    whole_s = seconds(job.time)
+    whole_s = slurm_seconds(job.time)
     if not whole_s:
         raise UserError(
             f"slurm.backfill: the profile of {job.profile.name} has no time limit here; set slurm.time"
@@ -45,12 +45,13 @@ def _with_time_min(job: Job, run: RunConfig, file: Path, note: Callable[[str], N
                 "slurm.nodes, slurm.min_nodes and job.name instead"
             )
     if given := job.wanted.time_min:
-        if (seconds(given) or 0) > whole_s:
+        if (slurm_seconds(given) or 0) > whole_s:
             raise UserError(f"slurm.time_min ({given}) is more than the walltime of {job.time}; lower it")
         with suppress(UserError):  # the user may have set it because there is no prediction
-            if 2 * (seconds(given) or 0) < (useful_s := _predicted_s(job, run, file)):
+            if 2 * (slurm_seconds(given) or 0) < (useful_s := _predicted_s(job, run, file)):
                 note(
-                    f"slurm.time_min: {given} is {seconds(given)} s, but with links of {ASSUMED_WAN} a useful job takes "
+                    f"slurm.time_min: {given} is {slurm_seconds(given)} s, "
+                    f"but with links of {ASSUMED_WAN} a useful job takes "
                     f"at least {math.ceil(useful_s / 60)} minutes; a shorter one may end before its work is merged"
                 )
         return replace(job, time_min=given)

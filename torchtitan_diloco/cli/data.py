@@ -23,7 +23,7 @@ from torchtitan_diloco.cli.arguments import (
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.config.schema.ranges import SHARE_FORM, is_share
-from torchtitan_diloco.data.auditing.audit import audit_run, describe
+from torchtitan_diloco.data.auditing.audit import audit_run, describe_report
 from torchtitan_diloco.data.corpus import first_tokens
 from torchtitan_diloco.data.divided.building import (
     default_format_of_parts,
@@ -41,7 +41,8 @@ from torchtitan_diloco.data.divided.index import (
 from torchtitan_diloco.data.divided.parts import checked_parts, missing_parts
 from torchtitan_diloco.data.manifest import FileRecord
 from torchtitan_diloco.data.preparing.formats import Format
-from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, Settings, load_manifest, prepare
+from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, load_manifest, prepare
+from torchtitan_diloco.data.preparing.sources import SettingNames
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
 from torchtitan_diloco.data.stamp import open_corpus, verify_once
 from torchtitan_diloco.data.tokens.formats import TokenFile, recorded_tokenizer
@@ -49,7 +50,7 @@ from torchtitan_diloco.data.tokens.listing import FORMATS, Location, is_token_so
 from torchtitan_diloco.data.tokens.megatron import read_index
 from torchtitan_diloco.data.tokens.reader import (
     Vocabulary,
-    decoded,
+    decoded_text,
     first_ids,
     require_tokenizer,
     tokenizer_warnings,
@@ -64,7 +65,7 @@ from torchtitan_diloco.util import units
 from torchtitan_diloco.workflows.init.transfer import Files, Place, Transfer
 from torchtitan_diloco.workflows.run.signals import interruptible
 
-_FLAGS = Settings(input="--input", output="--output", tokenizer="--tokenizer", seq_len="--seq-len")
+_FLAGS = SettingNames(input="--input", output="--output", tokenizer="--tokenizer", seq_len="--seq-len")
 
 
 @dataclass(kw_only=True, slots=True)
@@ -362,7 +363,7 @@ class Inspect:
             ids = first_tokens(self.path, manifest)
         if ids:
             print(
-                f"sample     {decoded(ids, vocabulary)}{'' if vocabulary else ' (--tokenizer decodes them)'}"
+                f"sample     {decoded_text(ids, vocabulary)}{'' if vocabulary else ' (--tokenizer decodes them)'}"
             )
 
 
@@ -387,7 +388,7 @@ class Audit:
         if self.json:
             print(json.dumps(report.to_json() | token_fields(*accounts.values()), indent=1))
         else:
-            print(describe(report, token_lines(accounts, {*report.missing_islands, *run.islands})))
+            print(describe_report(report, token_lines(accounts, {*report.missing_islands, *run.islands})))
         return 0 if report.ok else 1
 
 

@@ -13,7 +13,13 @@ from torchtitan_diloco.cli.export import AverageOption, select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import Score, describe, scores, source_fields, with_perplexity
+from torchtitan_diloco.observe.figures import (
+    Score,
+    describe_held_out_loss,
+    scores,
+    source_fields,
+    with_perplexity,
+)
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.workflows.check.inputs import overlap_warnings
 
@@ -100,7 +106,7 @@ def main(argv: list[str]) -> int:
         print(json.dumps({**scores(loss), "tokens": tokens, **source_fields(sources), **where}))
     else:
         source = chosen.describe() if chosen.earlier else f"checkpoint {chosen.folder}"
-        print(f"{describe(loss, chosen.step)}\n{tokens:,} tokens, {source}")
+        print(f"{describe_held_out_loss(loss, chosen.step)}\n{tokens:,} tokens, {source}")
         for name, score in sources.items() if len(sources) > 1 else ():
             print(f"  {name}: {with_perplexity(score.loss)}, {score.tokens:,} tokens")
     return 0

@@ -38,7 +38,7 @@ from torchtitan_diloco.workflows.plan.scenario import (
 )
 from torchtitan_diloco.workflows.plan.shares import epoch_warnings, source_uses
 from torchtitan_diloco.workflows.plan.storage import (
-    propose,
+    propose_shares,
     quota_warnings,
     share_lines,
     storage,
@@ -163,7 +163,7 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     stored = storage(scenario, plan)
     plan.warnings.extend(quota_warnings(scenario, plan, stored, resolved.written_paths))
     plan.warnings.extend([*warnings, *epoch_warnings(plan.sources)])
-    proposals = propose(scenario, plan, options.queued)
+    proposals = propose_shares(scenario, plan, options.queued)
     if options.queued and not proposals:
         raise UserError(
             "--queued: only affects the shares of corpora, which need several islands with the same [[data.sources]] "

@@ -23,7 +23,7 @@ from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, i
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.slurm.restarts import note
+from torchtitan_diloco.slurm.restarts import note_faulty_node
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.store.events import RESTARTED
 from torchtitan_diloco.workflows.check import findings
@@ -185,7 +185,7 @@ def leave_out(folder: Path, why: str, console: Console) -> int:
         return 0
     node = os.environ.get("SLURMD_NODENAME") or os.uname().nodename
     console.print(Text(f"{node} is left out of later jobs ({folder / node}): {why}"), soft_wrap=True)
-    note(folder, node, why)
+    note_faulty_node(folder, node, why)
     return 75
 
 

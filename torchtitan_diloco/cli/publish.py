@@ -18,7 +18,7 @@ from torchtitan_diloco.observe.milestone_command import (
     following,
 )
 from torchtitan_diloco.store.folder import MilestonesPaths
-from torchtitan_diloco.store.milestones import Progress, progress_in
+from torchtitan_diloco.store.milestones import MilestoneCommandProgress, progress_in
 from torchtitan_diloco.util.process import require_program
 from torchtitan_diloco.workflows.run.signals import stop_requests
 
@@ -71,7 +71,7 @@ def main(argv: Sequence[str]) -> int:
     print(f"the output of {SETTING} goes to {MilestonesPaths(publisher.folder).log}", flush=True)
     with following(config.milestones, publisher, by_hand=True) as finish:
         finish(lambda: stop.count)
-    progress = progress_in(publisher.folder) or Progress()
+    progress = progress_in(publisher.folder) or MilestoneCommandProgress()
     if publisher.waiting(progress):
         print(f"{SETTING} was interrupted; repeat `publish` to continue")
         return EXIT_RESUMABLE

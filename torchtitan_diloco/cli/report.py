@@ -17,7 +17,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import NotARun
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.comparison import Comparison
-from torchtitan_diloco.observe.views.tables import Column, Table, printable, render
+from torchtitan_diloco.observe.views.tables import Column, Table, printable, render_page
 from torchtitan_diloco.observe.views.terminal import brief_grid, warning_lines, wide_console
 from torchtitan_diloco.store.folder import RunPaths
 
@@ -86,7 +86,7 @@ def main(argv: list[str]) -> int:
             run.name = printable(source)
     comparison = Comparison(list(runs.values()), options.target_loss)
     settings = differing_settings(runs)
-    write("--output", options.output, render(comparison.page([settings] if settings.rows else [])))
+    write("--output", options.output, render_page(comparison.page([settings] if settings.rows else [])))
     if options.csv:
         for suffix, text in comparison.csv_files().items():
             write("--csv", options.csv.with_stem(options.csv.stem + suffix), text)

@@ -11,7 +11,7 @@ import tyro
 from torchtitan_diloco.cli.arguments import Also, Parser, shown
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.hub_commands import History, RemoteRollback, RollbackRequest
+from torchtitan_diloco.net.hub_commands import RemoteRollback, RollbackHistory, RollbackRequest
 from torchtitan_diloco.workflows.run.rollback import LocalRollback
 
 
@@ -72,7 +72,7 @@ def main(argv: Sequence[str]) -> int:
     return 0
 
 
-def describe(history: History) -> str:
+def describe(history: RollbackHistory) -> str:
     """Format the output of --list."""
     lines = [f"{'step':>10} {'next slot':>10} {'merged tokens':>18}  kept as"]
     lines += [f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {one.kept_as}" for one in history.targets]

@@ -40,7 +40,7 @@ from torchtitan_diloco.workflows.run.selftest.job import (
     versions,
     wait_for_report,
 )
-from torchtitan_diloco.workflows.run.selftest.trial import CONFIG, SETTINGS, applies, own_settings
+from torchtitan_diloco.workflows.run.selftest.trial import CONFIG, SETTINGS, is_applied_setting, own_settings
 from torchtitan_diloco.workflows.run.signals import interruptible
 
 WALLTIME = "00:30:00"
@@ -115,7 +115,9 @@ def _validate(options: Selftest, overrides: Sequence[str]) -> None:
         raise UserError(f"--timeout {options.timeout:g}: give a number of seconds above 0")
     for key in (word.partition("=")[0] for word in overrides if word.startswith("--")):
         of_job = key.startswith("--slurm.")
-        is_accepted = of_job or applies(key.removeprefix("--").replace("no-", "").replace("-", "_"))
+        is_accepted = of_job or is_applied_setting(
+            key.removeprefix("--").replace("no-", "").replace("-", "_")
+        )
         if key == "--slurm.nodes":
             raise UserError(f"{key} is the size of a training job; give --nodes for that of selftest")
         if key == "--slurm.ranks" or ("." in key and not is_accepted):
@@ -137,7 +139,7 @@ def _island(options: Selftest, run: RunConfig) -> RunConfig:
     """Return the settings of the chosen island. On this machine, the default is the first, if only the batches differ."""
     if options.file and (options.site or options.island is not None):
         return island_of(run, options.island, options.site)
-    if own := [key for table in run.islands for key in table.settings if applies(key)]:
+    if own := [key for table in run.islands for key in table.settings if is_applied_setting(key)]:
         raise UserError(f"--island: an [[islands]] table sets its own {own[0]}; choose the island to test")
     return island_configs(run)[0]
 

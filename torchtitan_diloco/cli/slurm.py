@@ -13,10 +13,10 @@ import tyro
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.cli.stdio import print_findings
-from torchtitan_diloco.config import resolved as dump
 from torchtitan_diloco.config.branches import with_cooldown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
+from torchtitan_diloco.config.resolved import shown as shown_value
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.milestone_command import runs_at_island
@@ -362,7 +362,7 @@ def show_sites(name: str | None) -> None:
             print(f"{known:<12} {load_site(known, near).site.title}")
         return
     profile: Profile = load_site(name, near)
-    values = {key: dump.shown(getattr(profile.site, key)) for key in profile.origins}
+    values = {key: shown_value(getattr(profile.site, key)) for key in profile.origins}
     for key, value in values.items():
         print(f"{key:<{max(map(len, values))}} = {value:<24}  {profile.origins[key]}")
 

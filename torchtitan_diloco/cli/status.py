@@ -20,7 +20,7 @@ from torchtitan_diloco.errors import EXIT_FAILED, UserError
 from torchtitan_diloco.net.mark_status import COLUMNS, marks_lines
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.alerts import KINDS, alert_line
-from torchtitan_diloco.observe.views.status import out_of_date, run_status
+from torchtitan_diloco.observe.views.status import outdated_verdict, run_status
 from torchtitan_diloco.observe.views.tables import printable
 
 BIND = "127.0.0.1:29530"
@@ -155,7 +155,7 @@ def follow(status: dict[str, Any], read: Callable[[], Run], interval_s: float) -
             status = run_status(read())
         except UserError as error:
             warning = f"these figures are out of date: {error}"
-            status = status | {"warnings": [warning], "verdict": out_of_date(status["verdict"])}
+            status = status | {"warnings": [warning], "verdict": outdated_verdict(status["verdict"])}
         yield status
 
 
@@ -184,7 +184,7 @@ def serve(read: Callable[[], Run], options: Status) -> None:
     from torchtitan_diloco.hub.http.auth import Access, challenge_route
     from torchtitan_diloco.hub.http.dashboard import dashboard_routes
     from torchtitan_diloco.net.http.server import http_server
-    from torchtitan_diloco.net.tokens import READ_ONLY, READER, account_digests, account_token
+    from torchtitan_diloco.net.tokens import READER, READER_TOKEN, account_digests, account_token
     from torchtitan_diloco.util.network import bind, url_of
 
     host, _, port = options.bind.rpartition(":")
@@ -195,7 +195,7 @@ def serve(read: Callable[[], Run], options: Status) -> None:
         login = str(options.token_file)
         access = Access({READER: options.token().key})
     else:
-        login = account_token(READ_ONLY)
+        login = account_token(READER_TOKEN)
         access = Access(account_digests())
 
     routes = dashboard_routes(lambda: asyncio.to_thread(read), access, options.interval)

@@ -21,7 +21,7 @@ from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.util.network import is_loopback, port_of
 from torchtitan_diloco.util.versions import V04
 
-SETTING = "data.loader_ranks"
+LOADER_RANKS = "data.loader_ranks"
 SOURCES = "data.sources"
 BEGAN_UNWEIGHTED = f"{SOURCES}.began_unweighted"
 """Stored with a run's defaults: whether it has had several sources, and no weights for them."""

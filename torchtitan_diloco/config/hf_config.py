@@ -160,7 +160,7 @@ def model_settings(path: Path) -> dict[str, Any]:
         # These two families have other defaults than `shape` assumes.
         document |= {name: fields[name] for name in ("head_dim", "tie_word_embeddings")}
     try:
-        return settings(document)
+        return transformers_settings(document)
     except ValueError as error:
         raise UserError(f"{file} cannot be used: {error}") from error
 
@@ -168,7 +168,7 @@ def model_settings(path: Path) -> dict[str, Any]:
 def shape_in(settings: dict[str, Any]) -> Shape:
     """Return the shape in a result of `model_settings`."""
     if text := settings.get("model.hf_fields"):
-        return shape(json.loads(text))
+        return transformers_shape(json.loads(text))
     return Shape(**{key.removeprefix("model."): value for key, value in settings.items()})
 
 
@@ -243,7 +243,7 @@ def _remedy(folder: Path, fields: Collection[str], allowed: Collection[str]) -> 
     return remedy
 
 
-def settings(document: dict[str, Any]) -> dict[str, Any]:
+def transformers_settings(document: dict[str, Any]) -> dict[str, Any]:
     """Return the settings with which ``transformers`` builds a config.json, by dotted key. Raises ValueError."""
     fields = without_code(document)
     _require_usable(fields)
@@ -284,7 +284,7 @@ def per_layer(fields: dict[str, Any]) -> dict[str, list[Any]]:
     }
 
 
-def shape(fields: dict[str, Any]) -> Shape:
+def transformers_shape(fields: dict[str, Any]) -> Shape:
     """Return the sizes of a model of ``transformers``. They do not describe it completely, so the shape has no name."""
     sizes = {key: fields[name] for key, name in _SIZES.items()}
     return Shape(
@@ -295,13 +295,13 @@ def shape(fields: dict[str, Any]) -> Shape:
     )
 
 
-def identity(fields: dict[str, Any]) -> dict[str, Any]:
+def transformers_identity(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields that islands and checkpoints compare, and their names, so that an added one differs too."""
     found = {name: value for name, value in fields.items() if name not in _NOT_IN_IDENTITY}
     return found | {"fields": sorted(found)}
 
 
-def broken_settings(config: RunConfig) -> Iterator[Broken]:
+def broken_transformers_settings(config: RunConfig) -> Iterator[Broken]:
     """Yield (keys, message) for each setting that a model of ``transformers`` does not support."""
     model = config.model
     if model.name != TRANSFORMERS:

@@ -14,11 +14,11 @@ from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.layers import Layer, Where, combine, origin, place
 from torchtitan_diloco.config.parsing.overrides import as_arguments, parse_overrides, take_config_file
 from torchtitan_diloco.config.parsing.reader import (
-    KEY,
-    SECTION,
+    FAULT_TOLERANCE,
+    ISLANDS,
     Island,
+    OptionText,
     Reader,
-    Text,
     broken_options,
     convert_options,
     declared_options,
@@ -41,10 +41,10 @@ from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, 
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError, Problems
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
-from torchtitan_diloco.config.validation.timeouts import founder_notes
+from torchtitan_diloco.config.validation.timeouts import initial_member_notes
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.outer.registry import OUTER, TABLES, is_known, is_option, options_in
+from torchtitan_diloco.outer.registry import OPTION_TABLES, OUTER, is_known, is_option, options_in
 from torchtitan_diloco.outer.spec import RunDefaults
 
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
@@ -115,7 +115,12 @@ def _resolve(
     rename_corpora(config, expansion.written)
     origins = {key: origin(key, layers, loader.file) for key in (*keys(), *(key for key, _ in items(config)))}
     weights_at = loader.weights_at(config)
-    remarks = [*loader.notes, *expansion.notes, *notes(config, origins), *founder_notes(config, weights_at)]
+    remarks = [
+        *loader.notes,
+        *expansion.notes,
+        *notes(config, origins),
+        *initial_member_notes(config, weights_at),
+    ]
     changed = frozenset(expansion.changed)
     path = Path(loader.file)
     return Resolved(
@@ -220,24 +225,26 @@ class _Loader:
             return
         self.read = True
         reader = Reader(self.problems, self.written, lines)
-        reader.read({name: value for name, value in document.items() if name not in (KEY, SECTION)})
-        if SECTION in document:
-            read_fault_tolerance(reader, document[SECTION])
+        reader.read(
+            {name: value for name, value in document.items() if name not in (ISLANDS, FAULT_TOLERANCE)}
+        )
+        if FAULT_TOLERANCE in document:
+            read_fault_tolerance(reader, document[FAULT_TOLERANCE])
             self.has_fault_tolerance = True
         self.deferred, self.renamed, self.notes = reader.deferred, reader.renamed, reader.notes
-        if KEY in document:
-            self.add_islands(document[KEY], lines)
+        if ISLANDS in document:
+            self.add_islands(document[ISLANDS], lines)
 
     def add_islands(self, written: Any, lines: dict[KeyPath, int], otherwise: str | None = None) -> None:
         self.islands = read_islands(self.problems, written, lines, otherwise)
         layer = self.command if otherwise else self.written
         for i, island in enumerate(self.islands):
-            layer.where |= {f"{KEY}[{i}].{key}": where for key, where in island.layer.where.items()}
+            layer.where |= {f"{ISLANDS}[{i}].{key}": where for key, where in island.layer.where.items()}
             if island.where is not None:
-                layer.where[f"{KEY}[{i}]"] = island.where
+                layer.where[f"{ISLANDS}[{i}]"] = island.where
             self.notes += island.notes
         if self.islands and self.islands[0].where is not None:
-            layer.where[KEY] = self.islands[0].where
+            layer.where[ISLANDS] = self.islands[0].where
 
     def note(self, message: str, remedy: str) -> None:
         self.notes.append(Finding(message, remedy, severity="note"))
@@ -251,7 +258,7 @@ class _Loader:
                 reader.problem(path, override.mistake)
                 continue
             if is_option(override.key):
-                reader.option(override.key, path, Text(override.text))
+                reader.option(override.key, path, OptionText(override.text))
                 continue
             try:
                 value = parse_text(keys()[override.key], override.text)
@@ -263,8 +270,8 @@ class _Loader:
                 value = [*self.command.values.get(override.key, ()), *value]
             elif isinstance(value, list) and self.command.values.get(override.key, value) != value:
                 self.note(f"--{name} is repeated; only the last list is used", "give all items in one list")
-            if override.key == KEY:
-                self.command.where[KEY] = COMMAND_LINE
+            if override.key == ISLANDS:
+                self.command.where[ISLANDS] = COMMAND_LINE
                 self.add_islands(value, {}, COMMAND_LINE)
             else:
                 # Parsed values are checked again, and the check expects "none" instead of None.
@@ -317,7 +324,7 @@ class _Loader:
         """Import the plug-ins that the settings name, check their options, and put their defaults in the lowest layer."""
         shared = (self.written, self.command)
         layers = self.given_layers()
-        for table, setting in TABLES.items():
+        for table, setting in OPTION_TABLES.items():
             name = get(combine(shared), setting)
             given = [(each, f"{table}.{key}") for each in layers for key in options_in(each.values, table)]
             is_usable, options = is_known(setting, name) and setting not in self.bad(shared), None
@@ -371,7 +378,7 @@ class _Loader:
                 message = (
                     f"({ids[i]}) must be below the number of [[islands]] tables ({count}): ids count from 0"
                 )
-                self.problems.add(island.layer.where.get("id"), f"{KEY}[{i}].id", message + hint)
+                self.problems.add(island.layer.where.get("id"), f"{ISLANDS}[{i}].id", message + hint)
         for layer in (self.written, self.command):
             if layer.values.get(_COUNT, count) != count:
                 message = f"({layer.values[_COUNT]}) is not the number of [[islands]] tables ({count}); leave it out"
@@ -451,7 +458,7 @@ class _Loader:
         self.notes += layer.notes
         for i, island in enumerate(self.islands):
             supplied = {key: where for key, where in island.layer.where.items() if where in DEFAULTS}
-            self.written.where |= {f"{KEY}[{i}].{key}": where for key, where in supplied.items()}
+            self.written.where |= {f"{ISLANDS}[{i}].{key}": where for key, where in supplied.items()}
         return kept
 
     def check_rules(self) -> None:
@@ -515,7 +522,7 @@ class _Loader:
         """Return the key as the user wrote it: in an island table, or under its old name."""
         for written, own in OWN_KEY.items():
             if island and key == own and key in island.layer.values:
-                return f"{KEY}[{self.islands.index(island)}].{written}"
+                return f"{ISLANDS}[{self.islands.index(island)}].{written}"
         old = self.renamed.get(key) if where == self.written.where.get(key) else None
         return f"{key}, written as {old}" if old else key
 

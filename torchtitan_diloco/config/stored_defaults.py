@@ -18,7 +18,7 @@ from torchtitan_diloco.config.folders import hub_folder, island_folder, run_fold
 from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name, island_of
 from torchtitan_diloco.store.hub_state import stored_terms
@@ -81,7 +81,7 @@ def own_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:
     """Return the defaults of the run of these islands, whose paths are expanded. None if nothing here has them."""
     for config in islands:
         if values := at_site(config, island_folder(config)) or _at_hub(config):
-            return RunDefaults(values, Source.RUN)
+            return RunDefaults(values, DefaultsSource.RUN)
     return None
 
 
@@ -89,7 +89,7 @@ def inherited_defaults(islands: Sequence[RunConfig]) -> RunDefaults | None:
     """Like `own_defaults`, for those that a new run takes from the run that it replays or branches from."""
     for config in islands:
         if values := _of_replayed_run(config) or _of_origin(config):
-            return RunDefaults(values, Source.ORIGIN)
+            return RunDefaults(values, DefaultsSource.ORIGIN)
     return None
 
 

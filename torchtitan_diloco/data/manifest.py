@@ -160,7 +160,7 @@ def load_manifest(path: str | Path, *, setting: str = "data.sources.path") -> Ma
             )
         return found
     except (FileNotFoundError, NotADirectoryError) as error:
-        raise UserError(f"{setting}: no prepared corpus at {path}: {remedy(path)}") from error
+        raise UserError(f"{setting}: no prepared corpus at {path}: {missing_corpus_remedy(path)}") from error
     except OSError as error:
         raise UserError(f"{setting}: cannot read {file}: {os_reason(error)}") from error
     except (ValueError, RecursionError) as error:
@@ -225,7 +225,9 @@ def _raise_damage(problems: list[str], path: str | Path, setting: str) -> None:
         )
 
 
-def remedy(path: str | Path, *, tokenizer: str | Path = "TOKENIZER", seq_len: int | str = "N") -> str:
+def missing_corpus_remedy(
+    path: str | Path, *, tokenizer: str | Path = "TOKENIZER", seq_len: int | str = "N"
+) -> str:
     """Say what to do if ``path`` holds no prepared corpus. The suggested command leaves any input there in place."""
     there = Path(path)
     words = ["--tokenizer", str(tokenizer), "--seq-len", str(seq_len)]

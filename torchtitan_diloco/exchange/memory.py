@@ -40,7 +40,7 @@ from torchtitan_diloco.exchange.transport import (
     register_transport,
 )
 from torchtitan_diloco.outer.history.lineage import is_superseded, several_ends
-from torchtitan_diloco.outer.history.membership import awaited, may_bootstrap
+from torchtitan_diloco.outer.history.membership import describe_bootstrap, may_bootstrap
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, to_hold
@@ -272,7 +272,7 @@ class MemoryTransport(Transport):
         net = self.net
         rule = hello.found
         islands = hello.num_islands
-        what = awaited(rule, islands, patience_s)
+        what = describe_bootstrap(rule, islands, patience_s)
         since = net.now
         net.founders[hello.island] = self
         try:

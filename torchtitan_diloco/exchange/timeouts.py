@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 from torchtitan_diloco.util.runtime import time
 
-TOGETHER_S = 2.0
+SIGNAL_SKEW_S = 2.0
 """Allowed skew between the islands' stop signals, in addition to the current inner step."""
-MOST_S = 8.0
+MAX_DRAIN_DELAY_S = 8.0
 """The longest drain delay. torchrun kills 30 s after its SIGTERM, and a checkpoint is to be written in that time."""
 
 
@@ -51,6 +51,6 @@ class DrainDelay:
 
     def stay(self, others: Callable[[], bool] = lambda: True) -> None:
         """Block until peers have had time to notice their stop requests, or ``others`` reports that none remain."""
-        until = time.monotonic() + min(TOGETHER_S + self._step_s, MOST_S)
+        until = time.monotonic() + min(SIGNAL_SKEW_S + self._step_s, MAX_DRAIN_DELAY_S)
         while time.monotonic() < until and others():
             time.sleep(0.05)

@@ -25,7 +25,10 @@ from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
 
 
 class Merge(Protocol):
-    """Merges payloads into one delta. Methods other than ``__call__`` are used only beyond ``merger.FEW`` members."""
+    """Merges payloads into one delta.
+
+    Methods other than ``__call__`` are used only beyond ``merger.MAX_UNSLICED_ISLANDS`` members.
+    """
 
     def __call__(self, fragment: int, contributions: Sequence[Contribution]) -> tuple[Merged, list[float]]:
         """Merge whole payloads, and return the merged delta and the islands' weights.

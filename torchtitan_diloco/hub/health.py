@@ -21,7 +21,7 @@ from torchtitan_diloco.observe.summary.folder import load_hub_report, save_hub_r
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.store.disk_space import little_space
 from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.store.milestones import failure_in
+from torchtitan_diloco.store.milestones import command_failure_in
 from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)
@@ -228,7 +228,7 @@ class HubHealth:
             "site_behind": self._backlog.slow_sites if self._backlog else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
-            ALERT: self._folder and failure_in(HubPaths(self._folder).milestones),
+            ALERT: self._folder and command_failure_in(HubPaths(self._folder).milestones),
         }
         alerts = {kind: PREFIX + text for kind, text in found.items() if text}
         for kind in alerts.keys() - self._alerts.keys():

@@ -16,15 +16,15 @@ from torchtitan_diloco.net.hub_commands import (
     AMENDMENTS_ROUTE,
     CANNOT_SKIP,
     ROLLBACK_ROUTE,
+    AmendmentEntry,
+    AmendmentListing,
     AmendRequest,
-    Entry,
-    History,
-    Listing,
+    RollbackHistory,
     RollbackRequest,
-    Target,
+    RollbackTarget,
 )
 from torchtitan_diloco.outer.description import leases_of
-from torchtitan_diloco.outer.history.in_effect import describe, new_request_id
+from torchtitan_diloco.outer.history.in_effect import describe_request, new_request_id
 from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of, rolled_back, unsupported
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.commit_marker import incomplete
@@ -56,14 +56,14 @@ class Rollbacks:
         state = self._hub.run.state
         return [m for m in found if state and m.outer and not is_discarded(m.outer, state.rollbacks, m.step)]
 
-    async def _history(self, milestones: list[Milestone]) -> History:
+    async def _history(self, milestones: list[Milestone]) -> RollbackHistory:
         damage = await asyncio.to_thread(lambda: [_damage(m) for m in milestones])
         found = [
-            (Target.of(m.step, m.outer, "milestone of the hub", m.files), why)
+            (RollbackTarget.of(m.step, m.outer, "milestone of the hub", m.files), why)
             for m, why in zip(milestones, damage, strict=True)
             if m.outer
         ]
-        return History.of(found, self._hub.run.state.rollbacks if self._hub.run.state else (), REMEDY)
+        return RollbackHistory.of(found, self._hub.run.state.rollbacks if self._hub.run.state else (), REMEDY)
 
     async def _list(self, request: Request) -> Response:
         return JSONResponse(msgspec.to_builtins(await self._history(await self._milestones())))
@@ -124,7 +124,7 @@ class Amendments:
 
     async def _list(self, request: Request) -> Response:
         run = self._hub.run
-        listing = Listing(run.requests.listing(run.amendments), sorted(self._hub.membership.members))
+        listing = AmendmentListing(run.requests.listing(run.amendments), sorted(self._hub.membership.members))
         return JSONResponse(msgspec.to_builtins(listing))
 
     async def _request(self, request: Request) -> Response:
@@ -133,6 +133,6 @@ class Amendments:
             raise RequestError(
                 "malformed", 'no setting can be changed in a live run with semi_sync.method = "gossip"'
             )
-        entry = self._hub.request_amendment(Entry(new_request_id(), changes))
-        logger.warning("an operator has requested %s", describe(changes))
+        entry = self._hub.request_amendment(AmendmentEntry(new_request_id(), changes))
+        logger.warning("an operator has requested %s", describe_request(changes))
         return JSONResponse(msgspec.to_builtins(entry))

@@ -39,7 +39,7 @@ KILL_S = 120.0
 """Time in which a killed hub must have released its memory and ended."""
 POLL_S = 0.1
 
-PIPE = "TORCHTITAN_DILOCO_SUPERVISOR_FD"
+HEARTBEAT_PIPE = "TORCHTITAN_DILOCO_SUPERVISOR_FD"
 """Environment variable with the descriptor of the pipe."""
 SHOW_STACKS = signal.SIGUSR2
 """Makes a supervised hub log the stacks of its threads."""
@@ -62,7 +62,7 @@ class Heartbeat:
     def __init__(self) -> None:
         self.port = 0
         self._is_serving = False
-        self._pipe = int(os.environ.pop(PIPE, -1))
+        self._pipe = int(os.environ.pop(HEARTBEAT_PIPE, -1))
         if self._pipe >= 0:
             os.set_blocking(self._pipe, False)
             faulthandler.register(SHOW_STACKS)
@@ -210,7 +210,7 @@ def _run_once(
         # In a session of its own, the hub gets one signal for Ctrl-C. A second one could interrupt its save.
         hub = Child(
             command,
-            env=os.environ | {PIPE: str(writer)},
+            env=os.environ | {HEARTBEAT_PIPE: str(writer)},
             pass_fds=[writer],
             own_session=True,
             parent_death_signal=signal.SIGTERM,

@@ -22,9 +22,9 @@ GATEWAY = 0
 
 SMALL = 4096  # bytes of a broadcast that takes one message
 
-BEAT_S = 0.25  # interval between heartbeats
+RANK_HEARTBEAT_S = 0.25  # interval between heartbeats
 RANKS_A_SECOND = 1000  # limit on their number; larger islands use a longer interval
-MISSED = 3  # missed heartbeats after which a rank counts as stalled
+MISSED_HEARTBEATS = 3  # missed heartbeats after which a rank counts as stalled
 LEFT = "left"
 
 
@@ -166,7 +166,7 @@ class RankHeartbeat:
         self._rank = rank
         self._store = store
         self._keys = [f"diloco/heartbeat/{other}" for other in range(size)]
-        self._interval_s = max(BEAT_S, size / RANKS_A_SECOND)
+        self._interval_s = max(RANK_HEARTBEAT_S, size / RANKS_A_SECOND)
         self._oldest_seen_at = time.monotonic()  # last heartbeat of the rank that has been silent longest
         self._over = threading.Event()
         store.set(self._keys[rank], "0")
@@ -177,7 +177,7 @@ class RankHeartbeat:
 
     def awake(self) -> bool:
         """Return whether no rank has stalled. Gateway only."""
-        return time.monotonic() - self._oldest_seen_at < MISSED * self._interval_s
+        return time.monotonic() - self._oldest_seen_at < MISSED_HEARTBEATS * self._interval_s
 
     def leave(self) -> None:
         """Mark this rank as exiting, so that it does not count as stalled."""

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.island.staging import local_shard
 
 MAX_DEPTH = 10
 COMPARED_VALUES = 16
@@ -54,7 +54,9 @@ class MasterCopies:
             self._places.setdefault(parameters[number], []).append(place)
 
     @torch.no_grad()
-    def follow(self, parameter: torch.Tensor, part: Callable[[torch.Tensor], torch.Tensor] = local) -> None:
+    def follow(
+        self, parameter: torch.Tensor, part: Callable[[torch.Tensor], torch.Tensor] = local_shard
+    ) -> None:
         """Give the copies of a parameter the values that were written to ``part(parameter)``, a view of its shard.
 
         A master value that still rounds to the parameter's stays. It holds updates too small for the parameter's dtype.
@@ -63,7 +65,7 @@ class MasterCopies:
             found = self._look_up(place)
             if not isinstance(found, torch.Tensor):  # no step has created it yet
                 continue
-            master = part(local(found).view_as(local(parameter)))
+            master = part(local_shard(found).view_as(local_shard(parameter)))
             written = part(parameter).to(master.device)
             master.copy_(master.where(master.to(written.dtype) == written, written))
 
@@ -97,7 +99,7 @@ def find_masters(optimizers: Any, parameters: Sequence[torch.Tensor]) -> dict[Pl
 
     The parameters must hold random values, since a moment would pass for the copy of a bias that is zero.
     """
-    shards = [local(parameter) for parameter in parameters]
+    shards = [local_shard(parameter) for parameter in parameters]
     storages = {shard.untyped_storage().data_ptr() for shard in shards}
     by_size = defaultdict(list)
     for number, shard in enumerate(shards):
@@ -105,7 +107,7 @@ def find_masters(optimizers: Any, parameters: Sequence[torch.Tensor]) -> dict[Pl
     heads = {size: torch.stack([_head(shards[n]) for n in numbers]) for size, numbers in by_size.items()}
     masters = {}
     for place, tensor in _tensors(optimizers, parameters):
-        shard = local(tensor)
+        shard = local_shard(tensor)
         size = shard.numel()
         # A subclass, such as a quantized moment, has no storage to write to.
         if type(shard) not in (torch.Tensor, nn.Parameter) or not shard.is_floating_point():

@@ -35,7 +35,7 @@ from torchtitan_diloco.store.outer_state import State
 MAX_FRAGMENTS = 2
 """A result normally arrives before the second next fragment is sent."""
 
-MARK = "without_frozen"
+WITHOUT_FROZEN = "without_frozen"
 """Key in a checkpoint's outer.json if its outer state omits frozen parameters."""
 
 
@@ -376,22 +376,22 @@ def _within(name: str, modules: Iterable[str]) -> bool:
     return any(f"{name}.".startswith(f"{module}.") for module in modules)
 
 
-def were_exchanged(checkpoints: Path) -> bool:
+def were_frozen_exchanged(checkpoints: Path) -> bool:
     """Whether the island's newest outer state includes frozen parameters, so that its run must keep exchanging them."""
     for checkpoint in commit_marker.checkpoints(checkpoints):
         try:
-            return MARK not in json.loads(StepPaths(checkpoint.path).description.read_text())
+            return WITHOUT_FROZEN not in json.loads(StepPaths(checkpoint.path).description.read_text())
         except (OSError, ValueError):  # loading reports damage
             continue
     return False
 
 
-def marked(state: State, parameters: IslandParameters) -> State:
-    """Add `MARK` to an outer state that omits frozen parameters."""
-    return (state[0] | {MARK: True}, state[1]) if parameters.omitted and state[0] else state
+def marked_without_frozen(state: State, parameters: IslandParameters) -> State:
+    """Add `WITHOUT_FROZEN` to an outer state that omits frozen parameters."""
+    return (state[0] | {WITHOUT_FROZEN: True}, state[1]) if parameters.omitted and state[0] else state
 
 
-def checksum(parameters: IslandParameters) -> str:
+def checksum_of_frozen(parameters: IslandParameters) -> str:
     """Identify the omitted parameters by the sums of their bit patterns, which no sharding changes. Collective."""
     own = {
         name: int(shard.float().view(torch.int32).sum(dtype=torch.int64))

@@ -14,13 +14,13 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
-from torchtitan_diloco.outer.spec import Identity, changed
+from torchtitan_diloco.outer.spec import Identity, identity_differences
 from torchtitan_diloco.store.folder import StepPaths
 
 
 def require_same_model(trained: Identity, now: Identity, folder: Path) -> None:
     """Raise UserError if the checkpoint in ``folder``, whose identity is ``trained``, holds another model."""
-    if names := changed(trained, now):
+    if names := identity_differences(trained, now):
         raise UserError(
             f"checkpoint.folder: {folder} holds another model: {describe_changes(names, trained, now)}. "
             f"{how_to_restore(names, folder)}, or change the model in a branch with another job.name"

@@ -107,11 +107,11 @@ class KeptCopy(DefaultStager):
         copy = self._copies.get(path)
         if copy is None or (copy.shape, copy.dtype) != (value.shape, value.dtype):
             copy = self._copies[path] = self._allocate(value)
-        local(copy).copy_(local(value), non_blocking=self._pinned)
+        local_shard(copy).copy_(local_shard(value), non_blocking=self._pinned)
         return copy
 
     def _allocate(self, like: torch.Tensor) -> torch.Tensor:
-        shard = local(like)
+        shard = local_shard(like)
         pinned = self._pinned and not shard.is_cpu
         host = torch.empty(shard.shape, dtype=shard.dtype, device="cpu", pin_memory=pinned)
         # ``DTensor.from_local`` would move the shard to the mesh's device.
@@ -122,6 +122,6 @@ class KeptCopy(DefaultStager):
         super().close()
 
 
-def local(tensor: torch.Tensor) -> torch.Tensor:
+def local_shard(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's shard."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor

@@ -25,10 +25,10 @@ MIN_RATE_16_BIT = 2.5e-4
 """Below these learning rates, rounding may undo the updates of healthy 32-bit and 16-bit weights."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
-WINDOW = 128
+SKIP_WINDOW = 128
 SIGMAS = 6.0
-"""A step is skipped if it lies this many standard deviations above the mean of the last ``WINDOW`` steps."""
-MIN_HISTORY = WINDOW // 2
+"""A step is skipped if it lies this many standard deviations above the mean of the last ``SKIP_WINDOW`` steps."""
+MIN_HISTORY = SKIP_WINDOW // 2
 """Finite values that the window must hold before a finite step can be skipped."""
 
 
@@ -133,7 +133,7 @@ class StepSkipper:
 
     def __init__(self, replica: Replica, device: torch.device) -> None:
         self._replica = replica
-        self._window = torch.full((WINDOW, 2), torch.nan, device=device)
+        self._window = torch.full((SKIP_WINDOW, 2), torch.nan, device=device)
         self._steps = 0
         self._not_finite_since: int | None = None  # the first of the latest logged steps with such a loss
         self._is_bad = torch.zeros((), device=device)
@@ -159,7 +159,7 @@ class StepSkipper:
         self._is_bad.copy_((is_high | ~values.isfinite()).any())
         self._skipped += self._is_bad
         # Skipped values enter the window too, so that training continues after a lasting change of the data.
-        self._window[self._steps % WINDOW] = values
+        self._window[self._steps % SKIP_WINDOW] = values
         self._steps += 1
         self._replica.forget_routing(self._is_bad)
 
@@ -167,7 +167,7 @@ class StepSkipper:
     def tolerating_logged_loss(self, step: int, is_logged: bool) -> Iterator[None]:
         """Suppress the error that TorchTitan raises, after the skipped update, when it logs a loss that is not finite.
 
-        It passes once every logged loss has been so for ``WINDOW`` steps, since training has then stopped for good.
+        It passes once every logged loss has been so for ``SKIP_WINDOW`` steps, since training has then stopped for good.
         """
         try:
             yield
@@ -175,7 +175,7 @@ class StepSkipper:
             if not str(error).startswith("Loss is not finite"):
                 raise
             self._not_finite_since = min(step, self._not_finite_since or step)
-            if step - self._not_finite_since >= WINDOW:
+            if step - self._not_finite_since >= SKIP_WINDOW:
                 raise
         else:
             if is_logged:

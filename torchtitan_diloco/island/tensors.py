@@ -14,7 +14,7 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.util.versions import V04
 
@@ -44,7 +44,7 @@ class CanonicalTensor:
     def view(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a writable view of this rank's shard, in canonical order. Interleaving adds a dimension of size 2."""
         with torch.no_grad():
-            shard = local(tensor).detach()
+            shard = local_shard(tensor).detach()
         if self.stacked is None:
             return shard
         if self.half is None:
@@ -78,7 +78,7 @@ class CanonicalTensor:
     def write(self, tensor: torch.Tensor, values: torch.Tensor) -> None:
         """Copy ``values``, sharded like the result of `of`, into ``tensor``."""
         view = self.view(tensor)
-        view.copy_(local(values).view_as(view))
+        view.copy_(local_shard(values).view_as(view))
 
 
 def model_parameters(model_parts: Iterable[nn.Module]) -> Iterator[nn.Parameter]:

@@ -196,7 +196,7 @@ def _send_to_command(command: list[str], timeout_s: float, show_output: bool, me
         raise UserError(f"{COMMAND}: {program_of(command)} {problem}{remedy}")
 
 
-class Stored(msgspec.Struct):
+class StoredAlerts(msgspec.Struct):
     """The contents of ``AlertPush``'s file.
 
     Attributes:
@@ -364,14 +364,18 @@ class AlertPush:
                     queue.remove(message)
                 self._save()
 
-    def _load(self) -> Stored:
+    def _load(self) -> StoredAlerts:
         try:
-            return msgspec.json.decode(self._file.read_bytes(), type=Stored) if self._file else Stored()
+            return (
+                msgspec.json.decode(self._file.read_bytes(), type=StoredAlerts)
+                if self._file
+                else StoredAlerts()
+            )
         except FileNotFoundError:
-            return Stored()
+            return StoredAlerts()
         except (OSError, ValueError) as error:
             self._warn(f"ignoring {self._file}, so open alerts are sent again: {error}")
-            return Stored()
+            return StoredAlerts()
 
     def _save(self) -> None:
         """A failure must not hold back the messages, one of which may be about the full disk."""

@@ -66,7 +66,7 @@ class Busy(RequestError):
         self.retry_s = retry_s
 
 
-def message(body: bytes) -> dict[str, Any]:
+def parse_message(body: bytes) -> dict[str, Any]:
     """Parse a JSON object whose values can be serialized again. Raises RequestError."""
 
     def refuse(constant: str) -> None:
@@ -102,13 +102,13 @@ def _children(value: object) -> list[object]:
     return value if isinstance(value, list) else []
 
 
-def whole(text: str, name: str) -> int:
+def parse_natural(text: str, name: str) -> int:
     """Parse a natural number from digits. Raises RequestError."""
     if not text.isascii() or not text.isdigit() or len(text) > 15:
         raise RequestError("malformed", f"{name} is {text!r}, not a number")
     return int(text)
 
 
-def described(state: Any, fragments: int) -> dict[str, Any]:
+def checked_description(state: Any, fragments: int) -> dict[str, Any]:
     """Check a description from ``OuterState.describe``. Raises ValueError, TypeError or KeyError."""
     return dict(parse_description(state, fragments))

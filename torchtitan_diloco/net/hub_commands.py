@@ -26,7 +26,7 @@ from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, TOKENS, WEIGHTS
-from torchtitan_diloco.outer.history.lineage import UNKNOWN, origin_of, tokens_of
+from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of, tokens_of
 from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, standing
 from torchtitan_diloco.store.commit_marker import Files
 from torchtitan_diloco.store.rollbacks import newest_state, read_news, store_news
@@ -43,7 +43,7 @@ CANNOT_SKIP = (
     "--skip-data: the run has recorded no data positions, as before release 1.0 without [[data.sources]]; to skip the data "
     "anyway, roll back without this option while the islands train, because their loaders then keep their positions"
 )
-CHOICES = (
+AMEND_CHOICES = (
     f"you can change {', '.join(key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE))}; --weights sets the "
     "weights of the data, and --lr-scale scales the inner learning rate"
 )
@@ -56,7 +56,7 @@ class RollbackRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     skip_data: bool = False
 
 
-class Target(msgspec.Struct, frozen=True):
+class RollbackTarget(msgspec.Struct, frozen=True):
     """A step that the run can return to, with the run's merged tokens at that step."""
 
     step: int
@@ -65,7 +65,9 @@ class Target(msgspec.Struct, frozen=True):
     kept_as: str
 
     @classmethod
-    def of(cls, step: int, state: Mapping[str, Any], kept_as: str, files: Files | None = None) -> "Target":
+    def of(
+        cls, step: int, state: Mapping[str, Any], kept_as: str, files: Files | None = None
+    ) -> "RollbackTarget":
         """The fragments count by the size of their anchors in ``files``, as in `status`; without those, equally."""
         counts = [fragment["tokens"] for fragment in state["fragments"]]
         sizes = Counter[str]()
@@ -75,7 +77,7 @@ class Target(msgspec.Struct, frozen=True):
         return cls(step, state["slot"], tokens, kept_as)
 
 
-class History(msgspec.Struct, frozen=True):
+class RollbackHistory(msgspec.Struct, frozen=True):
     """A run's targets, oldest first, and its rollbacks so far.
 
     Attributes:
@@ -83,10 +85,10 @@ class History(msgspec.Struct, frozen=True):
         damaged: The checkpoints and milestones whose files are missing or truncated, each with the reason.
     """
 
-    targets: list[Target]
+    targets: list[RollbackTarget]
     rollbacks: tuple[Rollback, ...]
     remedy: str
-    damaged: list[tuple[Target, str]] = []
+    damaged: list[tuple[RollbackTarget, str]] = []
 
     def require(self, step: int) -> None:
         """Raise UserError unless the run can return to ``step``."""
@@ -98,7 +100,9 @@ class History(msgspec.Struct, frozen=True):
             raise UserError(f"--step {step}: {problem}; {choices}")
 
     @classmethod
-    def of(cls, found: list[tuple[Target, str]], rollbacks: tuple[Rollback, ...], remedy: str) -> "History":
+    def of(
+        cls, found: list[tuple[RollbackTarget, str]], rollbacks: tuple[Rollback, ...], remedy: str
+    ) -> "RollbackHistory":
         """``found`` has each target with its damage, or with ""."""
         found = sorted(found, key=lambda pair: pair[0].step)
         usable = [target for target, why in found if not why]
@@ -111,7 +115,7 @@ class RemoteRollback(RemoteRun):
 
     role = "operator"
 
-    def history(self) -> History:
+    def history(self) -> RollbackHistory:
         return self._decode(self._send("GET", ROLLBACK_ROUTE))
 
     def roll_back(self, request: RollbackRequest) -> None:
@@ -119,9 +123,11 @@ class RemoteRollback(RemoteRun):
         timeout = httpx.Timeout(None, connect=self._client.timeout.connect)
         self._decode(self._send("POST", ROLLBACK_ROUTE, json=msgspec.to_builtins(request), timeout=timeout))
 
-    def _decode(self, response: httpx.Response) -> History:
+    def _decode(self, response: httpx.Response) -> RollbackHistory:
         unknown = "cannot roll back; give the address of a hub, or upgrade that hub"
-        return self._reply(response, History, unknown, "use --list to check whether the run was rolled back")
+        return self._reply(
+            response, RollbackHistory, unknown, "use --list to check whether the run was rolled back"
+        )
 
 
 class AmendRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -130,7 +136,7 @@ class AmendRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     changes: dict[str, Any]
 
 
-class Entry(msgspec.Struct, frozen=True):
+class AmendmentEntry(msgspec.Struct, frozen=True):
     """A request and its fate. An adopted one applies from ``slot`` on, and a dropped one has a ``reason``."""
 
     id: str
@@ -140,14 +146,14 @@ class Entry(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-class Listing(msgspec.Struct, frozen=True):
+class AmendmentListing(msgspec.Struct, frozen=True):
     """A run's amendments, oldest first, and the islands that take part in it now."""
 
-    entries: list[Entry]
+    entries: list[AmendmentEntry]
     members: list[int]
 
 
-def require_method(method: str, keys: Iterable[str], choices: str = CHOICES) -> None:
+def require_amendable_method(method: str, keys: Iterable[str], choices: str = AMEND_CHOICES) -> None:
     """Raise UserError if a setting cannot be amended in a run with this method."""
     traits = method_traits(method)
     for key in keys:
@@ -170,13 +176,13 @@ class RemoteAmendments(RemoteRun):
 
     role = "operator"
 
-    def listing(self) -> Listing:
-        return self._decode(self._send("GET", AMENDMENTS_ROUTE), Listing)
+    def listing(self) -> AmendmentListing:
+        return self._decode(self._send("GET", AMENDMENTS_ROUTE), AmendmentListing)
 
-    def request(self, changes: dict[str, Any]) -> Entry:
+    def request(self, changes: dict[str, Any]) -> AmendmentEntry:
         """Return once the hub has stored the request."""
         response = self._send("POST", AMENDMENTS_ROUTE, json=msgspec.to_builtins(AmendRequest(changes)))
-        return self._decode(response, Entry)
+        return self._decode(response, AmendmentEntry)
 
     def _decode(self, response: httpx.Response, kind: type[T]) -> T:
         unknown = "takes no amendments; give the address of a hub, upgrade that hub, or run amend at a site"
@@ -243,6 +249,6 @@ def ask_lighthouse(config: RunConfig, island: int, folder: Path, checkpoints: Pa
         logger.info("a rollback at another site would go unnoticed: %s", error)
         return
     marks = marks_of_run(replicas, config.job.name)
-    began = (origin_of(state) or UNKNOWN).began
+    began = (origin_of(state) or UNKNOWN_ORIGIN).began
     held = standing(generation_of(state), tokens_of(state))
     store_news(folder, with_news(read_news(folder), marks, island, began, held))

@@ -25,7 +25,7 @@ from torchtitan_diloco.config.schema.semi_sync import (
 )
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import OtherRelease
-from torchtitan_diloco.net.errors import Busy, RequestError, described
+from torchtitan_diloco.net.errors import Busy, RequestError, checked_description
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.outer_factory import (
     build_codec,
@@ -37,7 +37,6 @@ from torchtitan_diloco.net.outer_factory import (
     merge_weight,
     with_lr_factors,
 )
-from torchtitan_diloco.outer import spec as model_outputs
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
 from torchtitan_diloco.outer.history.amendments import TOKENS, differences, differing_values
@@ -60,10 +59,12 @@ from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.slots import MomentSchedule, SlotClock
 from torchtitan_diloco.outer.spec import (
     CHAT_ENCODING,
+    MODEL_OUTPUTS,
     UNFUSED_RDA,
+    ModelOutputs,
     RunDefaults,
-    changed,
     describe_differences,
+    identity_differences,
     identity_in,
 )
 from torchtitan_diloco.outer.state import FragmentState, OuterState
@@ -89,7 +90,7 @@ CHANGEABLE = (
     "data.assignment",
     "data.loader_ranks",
     UNFUSED_RDA,
-    model_outputs.SETTING,
+    MODEL_OUTPUTS,
 )
 """Prefixes of the settings that ``island.amend`` may change, apart from ``_PARTITION``. No other setting may change."""
 _PARTITION = ("semi_sync.fragment", "semi_sync.module_fqns_per_fragment")
@@ -112,7 +113,7 @@ _RequiredSettings = TypedDict(
         "training.steps": _Count,
         "training.tokens": NotRequired[_Count | None],
         "model.identity": NotRequired[dict[str, Any]],
-        "model.outputs": NotRequired[model_outputs.ModelOutputs],
+        "model.outputs": NotRequired[ModelOutputs],
         "data.first_sequence": NotRequired[FirstSequence],
         "semi_sync.outer.lr": _Factor,
         "semi_sync.outer.momentum": _Factor,
@@ -273,7 +274,7 @@ class RunSpec:
 
     def require_change_of(self, old: "RunSpec", why: str, *, amend: bool, others: Sequence[int] = ()) -> None:
         """Raise RequestError unless a stopped run may continue with this spec. See `Hello.taken_over`."""
-        if changed(identity_in(old.settings), identity_in(self.settings)) or (
+        if identity_differences(identity_in(old.settings), identity_in(self.settings)) or (
             CHAT_ENCODING in self.differences(old)
         ):
             raise RequestError(
@@ -441,7 +442,7 @@ class Hello:
         """Parse a join request. Raises ValueError, KeyError, TypeError, ArithmeticError, MissingPlugin or OtherRelease."""
         join = Join.from_json(data)
         spec = RunSpec.from_json(join.spec | {"run_id": run_id})
-        state = described(join.state, len(spec.sizes))
+        state = checked_description(join.state, len(spec.sizes))
         return cls(
             member, spec, join.step, state, join.overdue is True, join.amend is True,
             join.rejoins is True, join.record_bytes, join.defaults,

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.util.schema import convert
 
 PHASES = ("joining", "ready", "training", "done", "left", "failed")
@@ -47,7 +47,7 @@ class Status:
     request: int = 0
     settings: dict[str, Any] = field(default_factory=dict)
     defaults: dict[str, Any] = field(default_factory=dict)
-    defaults_source: Source = Source.RELEASE
+    defaults_source: DefaultsSource = DefaultsSource.RELEASE
 
     @property
     def member(self) -> Member:

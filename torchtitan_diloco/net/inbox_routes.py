@@ -10,7 +10,7 @@ import xxhash
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from torchtitan_diloco.net.errors import RequestError, message, whole
+from torchtitan_diloco.net.errors import RequestError, parse_message, parse_natural
 from torchtitan_diloco.net.http.body import CHUNK_LIMIT, body_of, query
 from torchtitan_diloco.net.http.client import CHECKSUM, INCARNATION, ISLAND
 from torchtitan_diloco.net.inbox import UNORDERED, Address, Inbox, Status
@@ -34,12 +34,12 @@ def _parse_key(key: str) -> tuple[Member, int, str]:
     if key.count("/") < 3 or len(key) > KEY_LIMIT:
         raise RequestError("malformed", f"key is {key!r}")
     island, turn, topic, incarnation = key.split("/", 3)
-    number = UNORDERED if turn == str(UNORDERED) else whole(turn, "the turn")
-    return Member(whole(island, "the peer"), incarnation), number, topic
+    number = UNORDERED if turn == str(UNORDERED) else parse_natural(turn, "the turn")
+    return Member(parse_natural(island, "the peer"), incarnation), number, topic
 
 
 def _caller(request: Request) -> Member:
-    island = whole(request.headers.get(ISLAND, ""), f"the header {ISLAND}")
+    island = parse_natural(request.headers.get(ISLAND, ""), f"the header {ISLAND}")
     return Member(island, request.headers.get(INCARNATION, "")[:KEY_LIMIT])
 
 
@@ -68,7 +68,7 @@ class InboxRoutes:
         return [("POST", STATUS, self._status), ("PUT", MESSAGE, self._put), ("GET", MESSAGE, self._get)]
 
     async def _status(self, request: Request) -> Response:
-        data = message(await body_of(request, STATUS_LIMIT))
+        data = parse_message(await body_of(request, STATUS_LIMIT))
         status = Status.from_json(self._unwrap(_caller(request).island, data))
         if status.member != _caller(request):
             raise RequestError("malformed", "the status belongs to another island")

@@ -16,7 +16,7 @@ from torchtitan_diloco.observe.views.tables import Column, count
 from torchtitan_diloco.outer.budget import Budget, Budgets
 from torchtitan_diloco.outer.history.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.history.in_effect import (
-    describe,
+    describe_request,
     settings_in_effect,
     with_pending,
     without_overruled,
@@ -40,7 +40,7 @@ COLUMNS = (
 )
 
 
-def marks_of_run(marks: Sequence[Mark], began: int) -> list[Mark]:
+def marks_of_origin(marks: Sequence[Mark], began: int) -> list[Mark]:
     """Leave out the marks of other runs of the same name. Without an identity, an island or a mark fits any run."""
     return [mark for mark in marks if not began or mark.began in (0, began)]
 
@@ -284,8 +284,8 @@ def marks_lines(status: Mapping[str, Any]) -> Iterator[str]:
         if status["is_finished"] and 0 < merged < budget:
             yield f"The final model has only {merged:,} tokens, so a job with this file would train on."
     for each in status["amendments"]:
-        yield f"Amendment: {describe(each['changes'])}"
+        yield f"Amendment: {describe_request(each['changes'])}"
     # The budget has its own line, and a file can raise it.
     if in_effect := {key: value for key, value in status["settings_in_effect"].items() if key != TOKENS}:
-        yield f"In effect, whatever the files say: {describe(in_effect)}"
+        yield f"In effect, whatever the files say: {describe_request(in_effect)}"
     yield "One site marks every five minutes, and a killed job leaves no mark. For losses, run `status` at a site."

@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 30.0
 MARK_EVERY_S = 300.0
-RESET = "restart the Lighthouse"
+RESET_PROGRESS = "restart the Lighthouse"
 KEEP_EVERY_S = 2.0
 BYTES_PER_S = 100_000
 """The most of the status page that is read on average. The page only grows, by about 90 kB a day for each island."""
@@ -176,16 +176,16 @@ def replica_ages(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, float]
     return {replica: float(age) for replica, age in ages}
 
 
-def mark_of(run_id: str, island: int, progress: int) -> str:
+def progress_mark(run_id: str, island: int, progress: int) -> str:
     return f"{_progress_prefix(run_id)}_{island}_{progress}"
 
 
-def read_marks(address: str, run_id: str) -> dict[int, int]:
+def read_progress(address: str, run_id: str) -> dict[int, int]:
     """Return the latest progress of each island that has left a mark. Raises Resumable."""
-    return numbers(replica_ids(address), run_id)
+    return progress_in(replica_ids(address), run_id)
 
 
-def numbers(replicas: Iterable[str], run_id: str) -> dict[int, int]:
+def progress_in(replicas: Iterable[str], run_id: str) -> dict[int, int]:
     """Return each island's latest number. It need not be the highest, because an island can go back to a checkpoint."""
     marks = re.findall(rf"{_progress_prefix(run_id)}_(\d+)_(\d+)", " ".join(replicas))
     return {int(island): int(number) for island, number in marks}

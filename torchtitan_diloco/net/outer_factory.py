@@ -17,7 +17,7 @@ from torchtitan_diloco.config.schema.semi_sync import (
 )
 from torchtitan_diloco.outer.codec import Codec, make_codec
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec, averaged_names
-from torchtitan_diloco.outer.merge.merger import ForwardingMerger, Merger, count_for
+from torchtitan_diloco.outer.merge.merger import ForwardingMerger, Merger, slice_count
 from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, select_groups, select_rules
 from torchtitan_diloco.outer.merge.rules import MergeContext
 from torchtitan_diloco.outer.merge.tensor_merger import MergePolicy, TensorMerger
@@ -105,7 +105,7 @@ def build_merger(
     if codec.result == "exact":
         return ForwardingMerger(wire, weight, fragments, run_id, island)
     if is_plain_mean(merge, moments):
-        return Merger(wire, weight, fragments, count_for(islands), feedback, run_id, island, result)
+        return Merger(wire, weight, fragments, slice_count(islands), feedback, run_id, island, result)
     device = torch.device("cpu")
     if merge.device == "auto" and torch.cuda.is_available():
         device = torch.device("cuda", torch.cuda.current_device())

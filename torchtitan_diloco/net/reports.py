@@ -233,7 +233,7 @@ class RemoteRun:
             if not self._token.is_named:
                 remedy += ", or " + how_to_copy("the server's machine")
             raise UserError(f"--token-file: {self._url} denied access; {remedy}")
-        is_challenge = response.url.path.endswith(client.ROUTE)
+        is_challenge = response.url.path.endswith(client.PROOF_ROUTE)
         if is_challenge and response.status_code == httpx.codes.NOT_FOUND and EPOCH in response.headers:
             raise other_release(UNNUMBERED, "", here="this machine", there="the hub")
         return response

@@ -40,13 +40,13 @@ _MAKE = "make one with `openssl rand -hex 32`"
 _PEER = "a site of the run"
 _FILE_LIMIT = 1 << 20  # bytes
 
-FOLDER = "TORCHTITAN_DILOCO_TOKENS"
+FOLDER_VARIABLE = "TORCHTITAN_DILOCO_TOKENS"
 """The environment variable that hands the tokens' folder to child processes, and into containers."""
-FULL = "token"
+FULL_TOKEN = "token"
 """The file of the token that permits everything."""
-READ_ONLY = "reader.token"
+READER_TOKEN = "reader.token"
 """The file of the token for browsers and scrapers."""
-GUIDE = "docs/guides/access.md"
+ACCESS_GUIDE = "docs/guides/access.md"
 WRITE_S = 2.0
 """How long an empty token's file may be one that another process is writing."""
 
@@ -61,7 +61,7 @@ def proof_of(key: bytes, data: bytes) -> str:
     return hmac.new(key, data, "sha256").hexdigest()
 
 
-def matches(given: str | None, expected: str) -> bool:
+def is_same_proof(given: str | None, expected: str) -> bool:
     """Compare a proof from the network in constant time."""
     return hmac.compare_digest((given or "").encode(errors="replace"), expected.encode())
 
@@ -97,11 +97,11 @@ def _read_one(path: str, setting: str, remedy: str) -> str:
     return token
 
 
-def token_path(name: str = FULL) -> Path:
-    return Path(os.environ.get(FOLDER) or config_folder()) / name
+def token_path(name: str = FULL_TOKEN) -> Path:
+    return Path(os.environ.get(FOLDER_VARIABLE) or config_folder()) / name
 
 
-def account_token(name: str = FULL) -> str:
+def account_token(name: str = FULL_TOKEN) -> str:
     """Return the path of one of the account's tokens, which is made if it is missing. Raises WrongToken."""
     path = token_path(name)
     try:
@@ -109,7 +109,7 @@ def account_token(name: str = FULL) -> str:
     except OSError as error:
         raise WrongToken(
             f"the account's token {path} cannot be created ({os_reason(error)}); set XDG_CONFIG_HOME to a writable "
-            f"folder, or name a token's file ({GUIDE})"
+            f"folder, or name a token's file ({ACCESS_GUIDE})"
         ) from None
     return str(path)
 
@@ -119,7 +119,7 @@ def fall_back_to(dump_folder: str) -> None:
     try:
         account_token()
     except WrongToken:
-        os.environ[FOLDER] = os.path.abspath(Path(dump_folder, f".tokens-{os.getuid()}"))
+        os.environ[FOLDER_VARIABLE] = os.path.abspath(Path(dump_folder, f".tokens-{os.getuid()}"))
 
 
 def create_token(path: Path) -> None:
@@ -159,8 +159,10 @@ def _write_new(path: Path) -> None:
 def how_to_copy(source: str, token_file: str = "") -> str:
     """Say how this machine gets the token that ``source`` has. ``token_file`` is the file that the run names, if any."""
     target = shlex.quote(os.path.abspath(token_file or token_path()))
-    theirs = f"RUN_FOLDER/{Path(token_file).name}" if token_file else f".config/torchtitan-diloco/{FULL}"
-    return f"copy the token from {source} with `scp -p HOST:{theirs} {target}` ({GUIDE})"
+    theirs = (
+        f"RUN_FOLDER/{Path(token_file).name}" if token_file else f".config/torchtitan-diloco/{FULL_TOKEN}"
+    )
+    return f"copy the token from {source} with `scp -p HOST:{theirs} {target}` ({ACCESS_GUIDE})"
 
 
 def read_tokens(path: str) -> dict[str, bytes]:
@@ -211,7 +213,7 @@ def read_secret(path: str) -> str:
 
 def _read_account_token(path: str) -> str:
     """Raises WrongToken, so that a job keeps its chain until the file is repaired."""
-    remedy = f"copy it again, or delete it to get a new one ({GUIDE})"
+    remedy = f"copy it again, or delete it to get a new one ({ACCESS_GUIDE})"
     try:
         return _read_one(path, "the account's token", remedy)
     except UserError as error:
@@ -246,7 +248,7 @@ def account_digests() -> dict[str, bytes]:
     """Return the table of a server for which no tokens are named. Raises UserError."""
     table = {OWNER: TokenFile("").key}
     try:
-        table[READER] = digest(_read_account_token(account_token(READ_ONLY)))
+        table[READER] = digest(_read_account_token(account_token(READER_TOKEN)))
     except WrongToken as error:  # training does not need this token
         logger.warning("no reader token is accepted: %s", error)
     return table

@@ -73,7 +73,7 @@ class TokenCounts(Struct):
         return ", ".join([*parts, f"{self.total_lost:,} lost" + (f" ({causes})" if causes else "")])
 
 
-def total(islands: Iterable[TokenCounts]) -> TokenCounts:
+def total_counts(islands: Iterable[TokenCounts]) -> TokenCounts:
     whole = TokenCounts()
     for counts in islands:
         whole.steps += counts.steps
@@ -123,7 +123,7 @@ def scores(loss: float | None) -> dict[str, float | None]:
     return {"loss": loss, "perplexity": math.exp(loss) if loss < math.log(sys.float_info.max) else None}
 
 
-def describe(loss: float | None, step: int) -> str:
+def describe_held_out_loss(loss: float | None, step: int) -> str:
     """Format a held-out loss for the terminal."""
     return f"held-out loss at step {step}: {with_perplexity(loss)}"
 

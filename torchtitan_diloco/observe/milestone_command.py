@@ -37,7 +37,7 @@ from torchtitan_diloco.store.folder import (
 )
 from torchtitan_diloco.store.milestones import (
     Milestone,
-    Progress,
+    MilestoneCommandProgress,
     ancestry,
     list_milestones,
     progress_in,
@@ -115,7 +115,7 @@ class Publisher:
     def report(self, alert: str) -> None:
         """Raise the alert, or end it with ""."""
 
-    def waiting(self, progress: Progress) -> list[Milestone]:
+    def waiting(self, progress: MilestoneCommandProgress) -> list[Milestone]:
         if self.lacks_final_model():
             return []
         return [one for one in self.usable() if one.time > progress.done]
@@ -188,7 +188,7 @@ class IslandPublisher(Publisher):
             "a site that has it"
         )
         rollbacks = requested_rollbacks(RunPaths.of_island(self._island).path)
-        begun = (progress_in(self.folder) or Progress()).begun
+        begun = (progress_in(self.folder) or MilestoneCommandProgress()).begun
         steps = [str(step) for step, state in begun.items() if state and is_discarded(state, rollbacks, step)]
         if steps:
             text += f". It has run here for step {', '.join(steps)}, which a rollback has discarded; remove those results"
@@ -238,7 +238,7 @@ class MilestoneCommand:
         times = [0.0, *(one.time for one in usable)]
         stored = progress_in(self._folder)
         # The milestones from before the command was first set are not new.
-        self._progress = stored or Progress(times[-1])
+        self._progress = stored or MilestoneCommandProgress(times[-1])
         self._stored = stored and msgspec.json.encode(stored)
         if stored is None and (elsewhere := progress_in(self._folder, MilestonesPaths.elsewhere)):
             self._progress.begun = elsewhere.begun

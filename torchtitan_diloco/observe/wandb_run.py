@@ -23,7 +23,7 @@ RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 SELECTORS = ("WANDB_RESUME_FROM", "WANDB_FORK_FROM")
 """Variables that select a W&B run by themselves."""
 
-POINTS = 2000
+COPIED_POINTS = 2000
 """Limit on the points that are copied per curve, because the island waits meanwhile."""
 
 Steps = dict[int, dict[str, Any]]
@@ -160,9 +160,12 @@ class MetricHistory:
 
 
 def thinned(steps: Steps) -> Steps:
-    """Keep the last step and at most ``POINTS`` of each set of metrics, so that rare ones like validations stay whole."""
+    """Keep the last step and at most ``COPIED_POINTS`` of each set of metrics.
+
+    Rare ones, such as validations, thus stay whole.
+    """
     groups = defaultdict(list)
     for step, metrics in steps.items():
         groups[frozenset(metrics)].append(step)
-    kept = (step for group in groups.values() for step in group[:: len(group) // -POINTS])
+    kept = (step for group in groups.values() for step in group[:: len(group) // -COPIED_POINTS])
     return {step: steps[step] for step in sorted(kept)}

@@ -18,7 +18,7 @@ from torchtitan_diloco.util.schema import Natural, convert
 
 Weight = Literal["tokens", "steps", "equal", "adaptive"]
 
-LEAST_RATIO = 0.5
+LEAST_WEIGHT_RATIO = 0.5
 """An island gets a warning if its share of the weight is under this fraction of its share of the tokens."""
 
 
@@ -243,7 +243,7 @@ def low_weight_warning(
         weight_share, token_share: From 0 to 1.
         has_smaller_batch: Whether another island has more tokens per step. If not, accumulation is no remedy.
     """
-    if weight_share >= LEAST_RATIO * token_share:
+    if weight_share >= LEAST_WEIGHT_RATIO * token_share:
         return None
     remedy = (
         "use gradient accumulation to raise its training.global_batch_size to the largest island's batch "

@@ -56,7 +56,7 @@ Shape = Literal["constant", "linear", "cosine"]
 EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE, OUTER, MERGE})
 """Settings whose names third parties can add to."""
 
-TABLES = {"semi_sync.outer.options": OUTER, "transport.options": TRANSPORT}
+OPTION_TABLES = {"semi_sync.outer.options": OUTER, "transport.options": TRANSPORT}
 """Table of options -> the setting that names its plug-in."""
 
 _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
@@ -174,8 +174,8 @@ def _group(setting: str) -> str:
 
 
 def is_option(key: str) -> bool:
-    """Whether a dotted key lies in one of the ``TABLES``."""
-    return key.rpartition(".")[0] in TABLES
+    """Whether a dotted key lies in one of the ``OPTION_TABLES``."""
+    return key.rpartition(".")[0] in OPTION_TABLES
 
 
 def options_in(settings: Mapping[str, Any], table: str) -> dict[str, Any]:

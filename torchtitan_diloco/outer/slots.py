@@ -12,8 +12,8 @@ ENDLESS = 1 << 40
 
 EXP_AVG, EXP_AVG_SQ = MOMENTS = ("exp_avg", "exp_avg_sq")
 
-SETTING = "semi_sync.keep_pace"
-SLOWER = 1.03
+KEEP_PACE = "semi_sync.keep_pace"
+SKIP_RATIO = 1.03
 """An island skips steps only if its steps take this many times as long as the fastest's. Less may be noise."""
 LATE_STEPS = 0.25
 """A step still fits before a slot if it ends this many of the fastest island's steps late."""
@@ -24,7 +24,7 @@ MAX_STRETCH = 4.0
 """The default of ``hub.max_stretch``."""
 LONGEST_GAP = 2.5
 """Sync intervals between two slots. After three without a merge, islands reconnect and `no_merge` is raised."""
-GAIN = 2
+CATCH_UP_RATIO = 2
 """An island that is behind gains on the hub if it downloads this many bytes for each byte of new results."""
 
 
@@ -227,7 +227,7 @@ class Pace(NamedTuple):
 
 def stride(step_s: float, fastest_s: float) -> float:
     """Return the steps by which the run advances during one step of an island."""
-    return step_s / fastest_s if step_s > SLOWER * fastest_s else 1.0
+    return step_s / fastest_s if step_s > SKIP_RATIO * fastest_s else 1.0
 
 
 def longest_gap(max_stretch: float, share: float) -> float:

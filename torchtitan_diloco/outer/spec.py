@@ -32,7 +32,7 @@ CHAT_ENCODING = "training.chat_encoding"
 """Compared between islands that both read conversations."""
 HELD_OUT_FROM = "data.held_out_from"
 """Compared in a run that holds out samples of its sources."""
-SETTING = "model.outputs"
+MODEL_OUTPUTS = "model.outputs"
 """The ``ModelOutputs`` of a model of the user's, whose code may differ between islands."""
 
 _HINTS = {
@@ -54,7 +54,7 @@ Identity = Mapping[str, Any]
 """What the weights mean: the resolved architecture and the tokenizer, as names with JSON values."""
 
 
-def as_settings(identity: Identity) -> dict[str, Identity]:
+def identity_settings(identity: Identity) -> dict[str, Identity]:
     return {IDENTITY: dict(identity)} if identity else {}
 
 
@@ -63,7 +63,7 @@ def identity_in(settings: Mapping[str, Any]) -> Identity:
     return settings.get(IDENTITY) or {}
 
 
-def changed(one: Identity, other: Identity) -> list[str]:
+def identity_differences(one: Identity, other: Identity) -> list[str]:
     """List the names whose values differ. A name that only one side knows is no difference."""
     return sorted(name for name in one.keys() & other.keys() if one[name] != other[name])
 
@@ -76,15 +76,15 @@ class ModelOutputs(TypedDict):
     losses: list[float]
     """Each token's cross-entropy, in nats."""
     noise: float
-    """The `distance` between two passes of this island, with another precision and other random numbers."""
+    """The `loss_distance` between two passes of this island, with another precision and other random numbers."""
 
 
-def distance(one: list[float], other: list[float]) -> float:
+def loss_distance(one: list[float], other: list[float]) -> float:
     """Return the median difference. A mean would count the few tokens that rounding sends to another expert."""
     return median(abs(a - b) for a, b in zip(one, other, strict=True))
 
 
-def tolerance(one: ModelOutputs, other: ModelOutputs) -> float:
+def loss_tolerance(one: ModelOutputs, other: ModelOutputs) -> float:
     return max(MIN_TOLERANCE, NOISE_FACTOR * one["noise"], NOISE_FACTOR * other["noise"])
 
 
@@ -99,7 +99,7 @@ def is_other_function(one: ModelOutputs | None, other: ModelOutputs | None) -> b
     """Return whether two islands' outputs differ by more than rounding explains. Unknown outputs are no difference."""
     if not (one and other and are_comparable(one, other)):
         return False
-    return distance(one["losses"], other["losses"]) > tolerance(one, other)
+    return loss_distance(one["losses"], other["losses"]) > loss_tolerance(one, other)
 
 
 def describe_differences(values: Mapping[str, tuple[Any, Any]], there: str = "there") -> str:
@@ -108,24 +108,24 @@ def describe_differences(values: Mapping[str, tuple[Any, Any]], there: str = "th
 
 
 def _describe(key: str, mine: Any, theirs: Any, there: str) -> str:
-    if key == assignment.SETTING:
+    if key == assignment.FIRST_SEQUENCE:
         return assignment.describe_same_data(mine, theirs)
-    if key == SETTING:
+    if key == MODEL_OUTPUTS:
         return _describe_other_function(mine, theirs, there)
     hint = f" ({_HINTS[key]})" if key in _HINTS else ""
     return f"{key}: {mine!r} here, {theirs!r} {there}{hint}"
 
 
 def _describe_other_function(mine: ModelOutputs, theirs: ModelOutputs, there: str) -> str:
-    difference = distance(mine["losses"], theirs["losses"])
+    difference = loss_distance(mine["losses"], theirs["losses"])
     return (
-        f"{SETTING}: the model's code computes something else here than {there} (with the same weights, a token's "
-        f"loss differs by {difference:.3g}, and rounding explains {tolerance(mine, theirs):.3g}; install the same "
+        f"{MODEL_OUTPUTS}: the model's code computes something else here than {there} (with the same weights, a token's "
+        f"loss differs by {difference:.3g}, and rounding explains {loss_tolerance(mine, theirs):.3g}; install the same "
         "version of the code of job.base at all sites, see docs/reference/own-code.md#islands-with-different-code)"
     )
 
 
-class Source(IntEnum):
+class DefaultsSource(IntEnum):
     """Where an island has its defaults from. A higher source takes precedence."""
 
     RELEASE = 0
@@ -146,11 +146,11 @@ class RunDefaults(msgspec.Struct, frozen=True):
     """
 
     values: dict[str, Any] = msgspec.field(default_factory=dict)
-    source: Source = Source.RELEASE
+    source: DefaultsSource = DefaultsSource.RELEASE
 
     def as_begun(self) -> "RunDefaults":
         """Return these defaults as those of a run that has begun with them."""
-        return RunDefaults(self.values, Source.RUN)
+        return RunDefaults(self.values, DefaultsSource.RUN)
 
     def to_dict(self) -> dict[str, Any]:
         """Return JSON data. TorchTitan calls this to print or save the trainer's configuration."""

@@ -69,10 +69,10 @@ def wait_for(
             reported = time.monotonic()
             state = waiting()
             if state is not None:
-                report(trace, state)
+                report_waiting(trace, state)
 
 
-def report(trace: Trace, waiting: Waiting) -> None:
+def report_waiting(trace: Trace, waiting: Waiting) -> None:
     """Trace and log what the island is waiting for."""
     fields = {"for": waiting.target, "since": waiting.since, "why": waiting.why}
     trace.event("waiting", **fields, brief=waiting.brief or waiting.why, is_download=waiting.is_download)

@@ -11,7 +11,7 @@ from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.history.amendments import LR_SCALE, WEIGHTS, Amendment, Changes, history
 from torchtitan_diloco.outer.history.in_effect import (
     changes_of,
-    describe,
+    describe_request,
     repairs,
     requests_of,
     settings_in_effect,
@@ -120,7 +120,9 @@ class LiveConfig:
         ask_again(folder, later, agreed, (), self.generation)  # the site that has made them may be lost
         undone = withdrawn | (lost.keys() - asked(folder).keys())
         for name in sorted(undone):
-            logger.warning("the rollback undoes amendment %s (%s)", name, describe(requests.get(name, {})))
+            logger.warning(
+                "the rollback undoes amendment %s (%s)", name, describe_request(requests.get(name, {}))
+            )
 
     def restore(self, agreed: tuple[Amendment, ...]) -> None:
         """Take a checkpoint's amendments, which were reported when they were adopted."""

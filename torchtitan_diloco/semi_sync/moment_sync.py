@@ -26,7 +26,7 @@ def _require_adam(optimizers: Sequence[Optimizer]) -> None:
         )
 
 
-def prepare_state(optimizers: Sequence[Optimizer], steps: int) -> None:
+def prepare_adam_state(optimizers: Sequence[Optimizer], steps: int) -> None:
     """Allocate missing Adam state, and give unused state the step count of the moments that it will receive."""
     for optimizer in optimizers:
         if not optimizer.state:
@@ -157,7 +157,7 @@ class MomentSync:
             # A joiner that must estimate the second moment itself needs the full bias correction.
             warm = joining and EXP_AVG_SQ in names
             adam_step = version * self._setup.config.sync_every if warm else 1
-            prepare_state(self._optimizers, adam_step)
+            prepare_adam_state(self._optimizers, adam_step)
         for name in names:
             self._path.load(self._fragments[index], held.get(name), tensors=self._moment(name))
 

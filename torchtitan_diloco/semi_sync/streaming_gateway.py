@@ -24,7 +24,7 @@ from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.state import OuterStep
 from torchtitan_diloco.semi_sync.compression import Compressor
-from torchtitan_diloco.semi_sync.gateway_calls import report
+from torchtitan_diloco.semi_sync.gateway_calls import report_waiting
 from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard, round_fields
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync, trace_round
@@ -246,7 +246,7 @@ class StreamingGateway:
         if time.monotonic() - self._reminded >= REMIND_S:
             self._reminded = time.monotonic()
             if waiting := self.transport.waiting():
-                report(self._setup.trace, waiting)
+                report_waiting(self._setup.trace, waiting)
             logger.warning(
                 "training continues without the result of slot %s until it arrives",
                 ", ".join(map(str, slots)),

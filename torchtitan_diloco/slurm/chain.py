@@ -49,7 +49,7 @@ CHECKED_IN_PLACE = frozenset({"--time", "--exclude"})
 SOON = "StartTime=now+3minutes"
 """A node refuses a requeued job for as long as its earlier credential lives, which is two minutes by default."""
 
-NEVER = re.compile(
+NEVER_STARTS = re.compile(
     r"Partition(Config|TimeLimit|NodeLimit)|BadConstraints|Invalid(Account|QOS)|(Account|QOS)NotAllowed"
     r"|(QOS|Assoc)Max\w+Per(Job|Node)\w*|QOSMin\w+"
 )
@@ -199,7 +199,7 @@ class Chain:
 
     def _require_startable(self) -> str:
         why = reason_to_wait(self._script)
-        if NEVER.fullmatch(why):
+        if NEVER_STARTS.fullmatch(why):
             raise UserError(f"{self._never_starts(why)}. The queued jobs keep their settings")
         return why if why in UNDECIDED else ""
 
@@ -375,7 +375,7 @@ class Chain:
             )
         self._cancel(outdated)
         why = _lasting_reason(first, self._script)
-        if NEVER.fullmatch(why):
+        if NEVER_STARTS.fullmatch(why):
             self._warn(self._never_starts(why))
         return first.number
 
@@ -396,7 +396,7 @@ class Chain:
 
 
 def _remedy(why: str) -> str:
-    """Name the settings to correct for one of the reasons in `NEVER`."""
+    """Name the settings to correct for one of the reasons in `NEVER_STARTS`."""
     if why in (INVALID_ACCOUNT, "AccountNotAllowed"):
         return "correct slurm.account, whose values `sacctmgr show associations user=$USER` lists"
     return (
@@ -440,7 +440,7 @@ def reason_to_wait(script: str) -> str:
     for partition in others:
         with suppress(client.Refused):  # a later partition may take the job
             why = _run_trial(trial, f"--partition={partition}")
-            if not NEVER.fullmatch(why):
+            if not NEVER_STARTS.fullmatch(why):
                 return why
     return _run_trial(trial, f"--partition={last}")
 

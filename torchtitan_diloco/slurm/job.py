@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.run import RunConfig, SlurmConfig
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.slurm.restarts import node_counts
 from torchtitan_diloco.slurm.sites.profiles import Profile, Queue, Site
-from torchtitan_diloco.util.units import seconds
+from torchtitan_diloco.util.units import slurm_seconds
 
 GAP = "-gap"
 """The gap job's name is that of its chain with this suffix. The job script knows it too."""
@@ -144,7 +144,7 @@ class Job:
                 return f"slurm.nodes ({self.nodes}) is more than the {most}"
             return f"slurm.nodes ({self.nodes}) is fewer than the {min(queue.min_nodes for queue in named)}"
         longest = _longest(fitting)
-        if longest and (seconds(self.wanted.time) or 0) > (seconds(longest) or 0):
+        if longest and (slurm_seconds(self.wanted.time) or 0) > (slurm_seconds(longest) or 0):
             return f"slurm.time ({self.wanted.time}) is more than the {longest}"
         return ""
 
@@ -154,9 +154,9 @@ class Job:
 
     def _instead(self) -> str:
         """Return a remedy, which names a queue that fits the job if there is one."""
-        wanted_s = seconds(self.wanted.time) or 0
+        wanted_s = slurm_seconds(self.wanted.time) or 0
         for queue in filter(self._fits, self.site.queues):
-            if not queue.max_time or wanted_s <= (seconds(queue.max_time) or 0):
+            if not queue.max_time or wanted_s <= (slurm_seconds(queue.max_time) or 0):
                 places = {"slurm.partition": queue.partition, "slurm.qos": queue.qos}
                 return "use " + " and ".join(f'{key} = "{name}"' for key, name in places.items() if name)
         return "ask for less"
@@ -175,7 +175,7 @@ class Job:
 def _longest(queues: Iterable[Queue]) -> str:
     """Return the longest walltime limit, or "" if a queue is unlimited or there are no queues."""
     times = [queue.max_time for queue in queues]
-    return max(times, key=lambda time: seconds(time) or 0) if times and all(times) else ""
+    return max(times, key=lambda time: slurm_seconds(time) or 0) if times and all(times) else ""
 
 
 def job_name(run: Path, island: int | str) -> str:

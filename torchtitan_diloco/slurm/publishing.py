@@ -20,7 +20,7 @@ from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import directives
 from torchtitan_diloco.store.folder import LogPaths
 from torchtitan_diloco.util.files import write_whole
-from torchtitan_diloco.util.units import seconds
+from torchtitan_diloco.util.units import slurm_seconds
 
 PLACE = ("--partition", "-p", "--qos", "-q", "--constraint", "-C")
 """The beginnings of the options that say where a job runs."""
@@ -129,7 +129,7 @@ def _candidates(job: Job) -> Iterator[tuple[str, ...]]:
 
 
 def _one_command(job: Job) -> str:
-    return time_option(1, job.config.milestones.timeout_s, seconds(job.time) or math.inf)
+    return time_option(1, job.config.milestones.timeout_s, slurm_seconds(job.time) or math.inf)
 
 
 def _only(beginnings: tuple[str, ...], job: Job) -> list[str]:
@@ -151,7 +151,7 @@ def _refusal(options: Sequence[str]) -> str:
             continue
         if why in chain.UNDECIDED:
             raise UserError(why)
-        return why if chain.NEVER.fullmatch(why) else ""
+        return why if chain.NEVER_STARTS.fullmatch(why) else ""
     return refusal
 
 

@@ -150,18 +150,18 @@ def _why_unfit(config: RunConfig, world: int) -> str:
     return next(broken, "")
 
 
-def folder_of(config: RunConfig) -> Path:
+def faulty_nodes_folder(config: RunConfig) -> Path:
     """Return the folder of faulty nodes, shared by all runs in the dump folder."""
     return DumpPaths(config.job.dump_folder).bad_nodes
 
 
-def note(folder: Path, node: str, why: str) -> None:
+def note_faulty_node(folder: Path, node: str, why: str) -> None:
     """Record a faulty node. Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / node).write_text(f"{why}\n")
 
 
-def left_out(folder: Path, now: float | None = None) -> list[str]:
+def excluded_nodes(folder: Path, now: float | None = None) -> list[str]:
     """Return the nodes to exclude, most recent first. ``now`` is in epoch seconds."""
     now = time.time() if now is None else now
     files = folder.iterdir() if folder.is_dir() else ()
@@ -210,7 +210,7 @@ def read_progress(starts: Path, checkpoints: Path, job: str) -> Progress:
     return Progress(step, jobs, waited_s, hub_waits, waits)
 
 
-def record(starts: Path, *words: object) -> None:
+def append_to_starts(starts: Path, *words: object) -> None:
     """Append a line to the ``starts`` file. Raises OSError."""
     with starts.open("a") as file:
         file.write(" ".join(map(str, words)) + "\n")

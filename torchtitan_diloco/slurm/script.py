@@ -25,11 +25,11 @@ from torchtitan_diloco.config.parsing.expansion import (
 )
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.tokens import FOLDER
+from torchtitan_diloco.net.tokens import FOLDER_VARIABLE
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.queued_scripts import TAKE_NEWER
-from torchtitan_diloco.slurm.restarts import folder_of, left_out
-from torchtitan_diloco.util.units import seconds
+from torchtitan_diloco.slurm.restarts import excluded_nodes, faulty_nodes_folder
+from torchtitan_diloco.util.units import slurm_seconds
 
 TEMPLATE = Path(assets.__file__).parent / "slurm" / "island.sbatch"
 """Link to ``slurm/island.sbatch``, so that the installed package includes the script."""
@@ -160,7 +160,7 @@ def script_of(
 def _backfill(job: Job) -> Iterator[str]:
     """Yield the lines that tell the gap job the times that it has asked for, because Slurm keeps only what it has granted."""
     if job.time_min:
-        yield f"backfill_s='{seconds(job.time)} {seconds(job.time_min)}'"
+        yield f"backfill_s='{slurm_seconds(job.time)} {slurm_seconds(job.time_min)}'"
         yield f"backfill_time={shlex.quote(f'TimeLimit={job.time}')}"
     elif job.wanted.backfill:
         yield "uses_gaps=yes"
@@ -229,7 +229,7 @@ def directives(job: Job) -> Iterator[str]:
         yield f"--mem={site.mem}"
     if site.exclusive:
         yield "--exclusive"
-    whole_s = seconds(job.time_min or job.time) or 4 * site.signal_margin_s
+    whole_s = slurm_seconds(job.time_min or job.time) or 4 * site.signal_margin_s
     yield f"--signal=B:USR1@{min(site.signal_margin_s, whole_s // 4)}"  # capped, or a short job would drain at startup
     yield from ["--requeue"] if job.requeues else ["--no-requeue", "--dependency=singleton"]
     if job.time_min:
@@ -243,7 +243,7 @@ def _exclusions(job: Job) -> Iterator[str]:
     """Yield one ``--exclude`` for the faulty nodes and the lists of all directives, since sbatch keeps only the last."""
     options = (*job.site.directives, *job.wanted.directives)
     lists = [found.strip("'\"") for option in options for found in EXCLUDE.findall(option)]
-    faulty = left_out(folder_of(job.config))
+    faulty = excluded_nodes(faulty_nodes_folder(job.config))
     if faulty or len(lists) > 1:
         nodes = [*(node for given in lists for node in _nodes_in(given)), *faulty]
         yield f"--exclude={','.join(dict.fromkeys(filter(None, nodes)))}"
@@ -365,8 +365,8 @@ def _container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
     for word, create in dict.fromkeys([Mount('"$PWD"'), *mounts]):
         yield f"add_mount {word}{' create' * create}"
     if job.config.uses_account_token:  # a container may have no home folder, or a new one each time
-        yield f"export {FOLDER}=${{{FOLDER}:-${{XDG_CONFIG_HOME:-$HOME/.config}}/torchtitan-diloco}}"
-        yield f'add_mount "${FOLDER}"'
+        yield f"export {FOLDER_VARIABLE}=${{{FOLDER_VARIABLE}:-${{XDG_CONFIG_HOME:-$HOME/.config}}/torchtitan-diloco}}"
+        yield f'add_mount "${FOLDER_VARIABLE}"'
     each = 'for path in "${binds[@]}" "${mounts[@]}"; do'
     if site.container == "apptainer":
         gpu = {"cuda": " --nv", "rocm": " --rocm", "none": ""}[site.accelerator]

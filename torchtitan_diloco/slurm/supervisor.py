@@ -22,11 +22,11 @@ from torchtitan_diloco.slurm.restarts import (
     Progress,
     Restart,
     RestartPolicy,
+    append_to_starts,
     batch_notice,
+    excluded_nodes,
     has_time,
-    left_out,
     read_progress,
-    record,
 )
 from torchtitan_diloco.store.events import (
     ALL_REJECTED,
@@ -38,7 +38,7 @@ from torchtitan_diloco.store.events import (
     Trace,
 )
 from torchtitan_diloco.store.folder import MILESTONES, DumpPaths, IslandPaths, JobFile, LogPaths, island_of
-from torchtitan_diloco.store.milestones import Progress as CommandProgress
+from torchtitan_diloco.store.milestones import MilestoneCommandProgress as CommandProgress
 from torchtitan_diloco.store.milestones import progress_in
 
 Command = tuple[str, ...]
@@ -281,7 +281,9 @@ class Supervisor:
         step = self._progress().step
         holder = self._lease_holder()[1]
         if self._has_changed(self._lease) and holder and not holder.startswith(f"{facts.job}-"):
-            record(self._starts, WAITED, facts.job)  # do not count this against the other job's chain
+            append_to_starts(
+                self._starts, WAITED, facts.job
+            )  # do not count this against the other job's chain
             self._do("log", "refused: another job trains this island")
             self._do("exit", EXIT_USAGE)
             return
@@ -386,14 +388,14 @@ class Supervisor:
                 self._do("log", f"{fault}: {','.join(nodes)}")
         if faulty:
             state.has_faulty_node = True
-            excluded = ",".join(left_out(self._bad_nodes))
+            excluded = ",".join(excluded_nodes(self._bad_nodes))
             self._do("update_successors", f"excludes {excluded}", f"ExcNodeList={excluded}")
         return bool(faulty)
 
     def _record_wait_for_islands(self, island: IslandState) -> _Wait:
         """Record that the other islands did not come."""
         waited_s = self._facts.now - self._state.launched_at
-        record(self._starts, WAITED, self._facts.job, max(waited_s, MIN_WAIT_S))
+        append_to_starts(self._starts, WAITED, self._facts.job, max(waited_s, MIN_WAIT_S))
         progress = self._progress()
         self._do("log", f"ended at step {progress.step}; the island could not join the run: {island.reason}")
         return _Wait(
@@ -421,7 +423,7 @@ class Supervisor:
     def _count_outage(self) -> int:
         """Take back this launch's entry in ``starts``, and return the number of such waits in a row."""
         waits = self._state.hub_waits + 1
-        record(self._starts, WAITED, self._facts.job, 0, HUB, waits)
+        append_to_starts(self._starts, WAITED, self._facts.job, 0, HUB, waits)
         return waits
 
     def _after_wait(self, wait: _Wait) -> None:
@@ -473,7 +475,7 @@ class Supervisor:
         facts = self._facts
         is_cancelled = facts.terminated and self._left_s >= LIMIT_S
         if facts.displaced and self._progress().jobs:
-            record(self._starts, WAITED, facts.job)  # it had no time to fail
+            append_to_starts(self._starts, WAITED, facts.job)  # it had no time to fail
         if self._is_short() and not (is_cancelled or facts.displaced or self._stop.exists()):
             self._requeue_short_job(code)
             if facts.is_gap:  # Slurm has refused
@@ -493,7 +495,9 @@ class Supervisor:
             self._requeue(code, 0)
             return
         if progress.jobs:
-            record(self._starts, WAITED, facts.job)  # the gap was too short, which is no failure of the chain
+            append_to_starts(
+                self._starts, WAITED, facts.job
+            )  # the gap was too short, which is no failure of the chain
         minutes = min(math.ceil(2 * self._walltime_s / 60), facts.time_s // 60)
         self._do(
             "log",
@@ -528,7 +532,7 @@ class Supervisor:
         """Requeue this job. The commands after this one run only if Slurm refuses."""
         updates = [_start_time(minutes)] if minutes else []
         if self._state.has_faulty_node:
-            updates.append(f"ExcNodeList={','.join(left_out(self._bad_nodes))}")
+            updates.append(f"ExcNodeList={','.join(excluded_nodes(self._bad_nodes))}")
         self._do("requeue_job", code, *updates, *changes)
 
     def _launch(self, size: int, step: int, restore_cache: bool) -> None:
@@ -564,7 +568,7 @@ class Supervisor:
         self._do("launch", *state.healthy[:size])
 
     def _count_start(self, before: Progress) -> None:
-        record(self._starts, before.step, self._facts.job)
+        append_to_starts(self._starts, before.step, self._facts.job)
         if self._progress().jobs <= before.jobs:  # a full disk may drop the write silently
             raise OSError(0, "", str(self._starts))
 

@@ -309,7 +309,7 @@ def _checksum(content: Mapping[str, Any]) -> str:
     return xxhash.xxh3_64_hexdigest(json.dumps(content, sort_keys=True).encode())
 
 
-class Progress(msgspec.Struct):
+class MilestoneCommandProgress(msgspec.Struct):
     """How far ``milestones.command`` has come: the content of `MilestonesPaths.progress`.
 
     Attributes:
@@ -351,23 +351,23 @@ def _precedes(earlier: Description, later: Description) -> bool:
     return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
 
 
-def progress_in(folder: Path, name: str = MilestonesPaths.progress) -> Progress | None:
+def progress_in(folder: Path, name: str = MilestonesPaths.progress) -> MilestoneCommandProgress | None:
     """Return the recorded progress, or None if the file is missing or damaged."""
     with suppress(OSError, ValueError):
-        return msgspec.json.decode((folder / name).read_bytes(), type=Progress)
+        return msgspec.json.decode((folder / name).read_bytes(), type=MilestoneCommandProgress)
     return None
 
 
 def note_elsewhere(folder: Path, step: int, outer: Description) -> None:
     """Record that another island runs the command for a milestone, so that `publish` here can name it if it is discarded."""
-    progress = progress_in(folder, MilestonesPaths.elsewhere) or Progress()
+    progress = progress_in(folder, MilestonesPaths.elsewhere) or MilestoneCommandProgress()
     progress.succeed(step, outer)
     with suppress(OSError):  # the record is no reason to stop training
         write_whole(MilestonesPaths(folder).elsewhere, [msgspec.json.encode(progress)])
 
 
-def failure_in(folder: Path) -> str:
-    return (progress_in(folder) or Progress()).failure
+def command_failure_in(folder: Path) -> str:
+    return (progress_in(folder) or MilestoneCommandProgress()).failure
 
 
 def forget_command(folder: Path) -> None:

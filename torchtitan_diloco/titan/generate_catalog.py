@@ -17,7 +17,13 @@ from typing import Any
 from unittest.mock import patch
 
 from torchtitan_diloco.config.schema.fields import get, keys, sections
-from torchtitan_diloco.config.schema.ranges import ADDITIONS, TABLE, TEXT_MODELS, is_user_base, text_models
+from torchtitan_diloco.config.schema.ranges import (
+    CATALOG_ADDITIONS,
+    CATALOG_FILE,
+    TEXT_MODELS,
+    is_user_base,
+    text_models,
+)
 from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
@@ -247,7 +253,7 @@ def without_hardware() -> Iterator[None]:
 
 
 def make_table() -> dict[str, Any]:
-    """The content of `TABLE`, or on TorchTitan 0.4 of `ADDITIONS`. Takes seconds."""
+    """The content of `CATALOG_FILE`, or on TorchTitan 0.4 of `CATALOG_ADDITIONS`. Takes seconds."""
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
@@ -261,7 +267,7 @@ def make_table() -> dict[str, Any]:
     models = {name: list(shapes.get(name, ())) for name in families()}
     version = importlib.metadata.version("torchtitan")
     if V04:
-        shared = json.loads(TABLE.read_text(encoding="utf-8"))["models"]
+        shared = json.loads(CATALOG_FILE.read_text(encoding="utf-8"))["models"]
         added = {
             name: {f: shapes[name][f] for f in models[name] if f not in shared.get(name, ())}
             for name in models
@@ -284,4 +290,6 @@ def make_table() -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    (ADDITIONS if V04 else TABLE).write_text(json.dumps(make_table(), indent=1) + "\n", encoding="utf-8")
+    (CATALOG_ADDITIONS if V04 else CATALOG_FILE).write_text(
+        json.dumps(make_table(), indent=1) + "\n", encoding="utf-8"
+    )

@@ -136,7 +136,7 @@ def _exchanged_parameters(trainer: Trainer, group: IslandGroup, masters: MasterC
     keep = config.island.exchange_frozen or traits.per_step or traits.standalone
     if omit and not keep and config.checkpoint.enable:
         keep = group.broadcast(
-            group.rank == 0 and parameters.were_exchanged(Path(trainer.checkpointer.folder))
+            group.rank == 0 and parameters.were_frozen_exchanged(Path(trainer.checkpointer.folder))
         )
     averaged = _averaged_buffers(trainer, group) if traits.has_slots else []
     config.agreement.update(buffers.as_settings(averaged))

@@ -27,9 +27,9 @@ def hf_obstacle(fields: dict[str, Any]) -> str:
     """Return why the structure of a config.json's model cannot be trained; "" if it can, or without ``transformers``."""
     if find_spec("transformers") is None:
         return ""
-    from torchtitan_diloco.titan.hf.building import obstacle
+    from torchtitan_diloco.titan.hf.building import structure_obstacle
 
-    return obstacle(fields)
+    return structure_obstacle(fields)
 
 
 def tokenizer_class() -> Any:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-GAP_S = 10.0
+REPEAT_GAP_S = 10.0
 """A warning counts as a repeat if its last occurrence is at most this old."""
 REMIND_S = 600.0
 """Interval at which a warning that keeps repeating is logged again."""
@@ -66,12 +66,12 @@ class RepeatFilter(logging.Filter):
         now = record.created
         with self._lock:
             series = self._series.get(key)
-            if series and 0 <= now - series.seen_at <= GAP_S and now - series.logged_at < REMIND_S:
+            if series and 0 <= now - series.seen_at <= REPEAT_GAP_S and now - series.logged_at < REMIND_S:
                 series.seen_at = now
                 series.omitted += 1
                 return False
             self._series = {
-                known: each for known, each in self._series.items() if now - each.seen_at <= GAP_S
+                known: each for known, each in self._series.items() if now - each.seen_at <= REPEAT_GAP_S
             }
             self._series[key] = _Series(now, now)
         if series and series.omitted:

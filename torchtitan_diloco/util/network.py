@@ -18,9 +18,9 @@ import psutil
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.files import write_whole
 
-IDLE_S = 15
+KEEP_ALIVE_IDLE_S = 15
 """Seconds before the first keep-alive probe, and between probes. Some firewalls forget a connection after half a minute."""
-PROBES = 40
+KEEP_ALIVE_PROBES = 40
 """Unanswered probes after which the connection ends. Ten minutes leave it to the callers' timeouts to end a wait."""
 
 FIRST_UNPRIVILEGED_PORT = 1024
@@ -216,9 +216,9 @@ def keep_alive(sock: socket.socket) -> None:
     """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):  # the system's default is two hours
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_S)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, IDLE_S)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_IDLE_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEP_ALIVE_IDLE_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEP_ALIVE_PROBES)
 
 
 def bind(host: str, port: int, setting: str = "") -> socket.socket:

@@ -48,7 +48,7 @@ def _significant(value: float, digits: int) -> float:
     return float(f"{value:.{digits}g}")
 
 
-def seconds(text: str) -> int | None:
+def slurm_seconds(text: str) -> int | None:
     """Parse D-HH:MM:SS, D-HH:MM, D-HH, HH:MM:SS, MM:SS or MM (sbatch(1), --time); None for anything else."""
     for form in _SLURM_DURATIONS:
         if found := form.fullmatch(text):

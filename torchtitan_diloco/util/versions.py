@@ -24,7 +24,7 @@ TORCHFT_INTERFACES = ({"configure"}, {"get_reconfigure_handle", "reconfigure"})
 Release 0.2.0 gives a process group its quorum through ``configure``. The nightly builds have ``reconfigure`` instead. Only
 method ``sync`` uses either. The other methods need just the Lighthouse.
 """
-INSTALL = (
+INSTALL_TORCHFT = (
     'install TorchFT 0.2.0: `pip uninstall torchft-nightly; pip install --force-reinstall --no-deps "torchft==0.2.0"`, '
     "or build that version from source on aarch64 or Python 3.14"
 )
@@ -106,22 +106,24 @@ def torchft_version() -> str | None:
     return None
 
 
-def interface_problem(methods: Collection[str]) -> Finding | None:
+def torchft_interface_problem(methods: Collection[str]) -> Finding | None:
     """Return an error unless these methods of TorchFT's process group include a known interface."""
     if any(interface.issubset(methods) for interface in TORCHFT_INTERFACES):
         return None
-    return unknown_interface("its process group has neither `configure` nor `reconfigure` with handles")
-
-
-def unknown_interface(evidence: str) -> Finding:
-    return Finding(
-        f'semi_sync.method = "sync" does not know the interface of this TorchFT: {evidence}', INSTALL
+    return unknown_torchft_interface(
+        "its process group has neither `configure` nor `reconfigure` with handles"
     )
 
 
-def import_failure(setting: str, error: ImportError) -> UserError:
+def unknown_torchft_interface(evidence: str) -> Finding:
+    return Finding(
+        f'semi_sync.method = "sync" does not know the interface of this TorchFT: {evidence}', INSTALL_TORCHFT
+    )
+
+
+def torchft_import_failure(setting: str, error: ImportError) -> UserError:
     """Explain why ``setting`` cannot import TorchFT. One of its dependencies may be the cause."""
-    remedy = INSTALL
+    remedy = INSTALL_TORCHFT
     if (error.name or "").startswith("opentelemetry"):
         remedy = 'run `pip install "opentelemetry-sdk<1.46"`'
     return UserError(

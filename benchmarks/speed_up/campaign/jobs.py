@@ -54,7 +54,7 @@ def our_job(words: list[str], probe: JobProbe, end: float | None = None) -> None
     if end is not None:
         os.environ["SLURM_JOB_END_TIME"] = str(math.ceil(end))
     # A leaving island waits two seconds for its peers. That has no setting, and would be 24 minutes of the calendar.
-    timeouts.TOGETHER_S *= HOUR_S / 3600
+    timeouts.SIGNAL_SKEW_S *= HOUR_S / 3600
     programs.our_island(words, probe.before_rest)
 
 

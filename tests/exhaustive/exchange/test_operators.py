@@ -22,7 +22,7 @@ from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history import in_effect, lineage
 from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, TOKENS
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect
-from torchtitan_diloco.outer.history.lineage import RANDOM, UNKNOWN, Origin, tokens_of
+from torchtitan_diloco.outer.history.lineage import RANDOM, UNKNOWN_ORIGIN, Origin, tokens_of
 from torchtitan_diloco.semi_sync import live_config, session
 from torchtitan_diloco.semi_sync.entry import gateway
 from torchtitan_diloco.store import amendment_requests as requests
@@ -86,7 +86,7 @@ def test_so_it_does_with_lossless_deltas(tmp_path, seed, overtake):
 
 
 def ignore_the_weights(monkeypatch):
-    monkeypatch.setattr(starter, "founder_of", lambda first, weights_at: first)
+    monkeypatch.setattr(starter, "choose_initial_member", lambda first, weights_at: first)
     monkeypatch.setattr(gateway, "AWAITED", RANDOM)
     monkeypatch.setattr(lineage, "_beginning", lambda state: "")
 
@@ -119,8 +119,8 @@ def guess_a_repetition(monkeypatch):
 
 
 def let_an_old_run_fit_any(monkeypatch):
-    monkeypatch.setattr(membership, "EARLIEST", UNKNOWN)
-    monkeypatch.setattr(marker, "EARLIEST", UNKNOWN)
+    monkeypatch.setattr(membership, "EARLIEST_ORIGIN", UNKNOWN_ORIGIN)
+    monkeypatch.setattr(marker, "EARLIEST_ORIGIN", UNKNOWN_ORIGIN)
 
 
 def overtake_without_a_budget(monkeypatch):
@@ -259,7 +259,7 @@ def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_co
         run.run(200, reason.__len__)
         return tokens(site) > before, reason[0]
 
-    for _ in range(restart_files.MOST_LOSSES):
+    for _ in range(restart_files.MAX_LOST_OVERTAKINGS):
         assert trains(large, 40)[0] and trains(small, 50)[0] and tokens(small) > tokens(large)
     has_trained, reason = trains(large, 150)
     assert not has_trained and "has stopped overtaking" in reason
@@ -270,7 +270,7 @@ def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_co
 
 def test_overtakings_that_win_are_not_counted(run):
     large, small = run.sites
-    for _ in range(restart_files.MOST_LOSSES + 1):
+    for _ in range(restart_files.MAX_LOST_OVERTAKINGS + 1):
         assert tokens(small) > tokens(large)
         reason = run.start_job(large, 250)
         run.run(200)

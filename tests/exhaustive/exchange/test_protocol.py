@@ -88,7 +88,7 @@ def test_beyond_four_islands_slices_have_owners_and_float32_keeps_its_bits(islan
     with_owners = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Delivery())
     complete(with_owners)
     assert seen == {None, "slices", "merged"}
-    monkeypatch.setattr(messages, "FEW", 99)
+    monkeypatch.setattr(messages, "MAX_UNSLICED_ISLANDS", 99)
     seen.clear()
     all_gathered = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Delivery())
     complete(all_gathered)

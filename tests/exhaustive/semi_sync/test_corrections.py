@@ -11,7 +11,7 @@ from harness.sites import virtual_network
 from tests.helpers import event_schema
 from tests.helpers.liveness.operated_hub import operated
 from torchtitan_diloco.config.schema.diloco import IslandConfig
-from torchtitan_diloco.net.hub_commands import Entry
+from torchtitan_diloco.net.hub_commands import AmendmentEntry
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import alerts_of
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
@@ -50,7 +50,7 @@ class Run:
     def amend(self, scale, where):
         name = f"{self.network.clock.now:012.3f}"
         if where == "hub":
-            self.network.hub.request_amendment(Entry(name, {LR_SCALE: scale}))
+            self.network.hub.request_amendment(AmendmentEntry(name, {LR_SCALE: scale}))
         else:
             ask(self.folder / f"island-{where}", name, {LR_SCALE: scale})
 
@@ -209,6 +209,6 @@ def test_the_status_of_a_hub_shows_its_pending_correction_to_a_stopped_island(tm
         search.sites[0].method.setup.trace.alert(ALL_REJECTED, "stopped")
         search.clock.run(1000, lambda: hub.reports.run().islands[0].summary.alerts)
         assert not remarks()
-        hub.hub.request_amendment(Entry("correction", {LR_SCALE: 0.5}))
+        hub.hub.request_amendment(AmendmentEntry("correction", {LR_SCALE: 0.5}))
         (remark,) = remarks()
         assert remark.startswith("island 0: `amend --lr-scale 0.5` is pending")

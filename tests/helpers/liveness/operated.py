@@ -34,7 +34,6 @@ from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history import amendments
 from torchtitan_diloco.outer.history.in_effect import requests_of
 from torchtitan_diloco.outer.history.lineage import have_diverged, tokens_of, turn_of
-from torchtitan_diloco.outer.history.membership import founder_of
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.token_account import HISTORY, TokenAccount
@@ -426,7 +425,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         return True
 
     def _is_needed_to_begin(self, site):
-        founder = founder_of(self.lighthouse.first_island, site.weights_at)
+        founder = choose_initial_member(self.lighthouse.first_island, site.weights_at)
         is_one_of_all = self.config.found == "wait_all" and site.island.id < self.config.num_islands
         return is_one_of_all if founder is None else founder == site.island.id
 

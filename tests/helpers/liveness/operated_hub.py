@@ -29,7 +29,7 @@ from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
 from torchtitan_diloco.outer.history.rollback import since
 from torchtitan_diloco.store.folder import MILESTONES
-from torchtitan_diloco.store.milestones import MilestoneWriter, Progress, progress_in
+from torchtitan_diloco.store.milestones import MilestoneCommandProgress, MilestoneWriter, progress_in
 
 SAMPLES, MOST_EARLY = 512, 1 / 3
 """The corpus, and the share of it that may be repeated early whatever the faults. Ignoring the epochs would repeat half."""
@@ -408,7 +408,7 @@ class OperatedSearch(Operator, Undoing, Search):
         self.require_undone(state.describe())
         publisher = HubPublisher(self.folder / "hub")
         for _ in range(100):
-            if publisher.waiting(progress_in(publisher.folder) or Progress()):
+            if publisher.waiting(progress_in(publisher.folder) or MilestoneCommandProgress()):
                 self.clock.run(LOOK_S)
         self.require_published_last(state.describe())
 

@@ -30,8 +30,8 @@ STEP_S = 0.15
 LEASE_S = 2.0
 SHORTER = {
     "exchange.hub_client.http": {"REQUEST_S": 0.5, "CONNECT_S": 0.5, "CHUNK_S": 1.0},
-    "exchange.hub_client.connection": {"GOODBYE_S": 0.5},
-    "exchange.timeouts": {"TOGETHER_S": 0.1},
+    "exchange.hub_client.connection": {"LEAVE_TIMEOUT_S": 0.5},
+    "exchange.timeouts": {"SIGNAL_SKEW_S": 0.1},
     "hub.core.coordinator": {"RETURN_S": 1.0},
 }
 

@@ -21,7 +21,7 @@ from torchtitan_diloco.store.outer_state import write_outer
 from torchtitan_diloco.titan.checkpoint import milestones
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 from torchtitan_diloco.titan.checkpoint.saving import Ranks
-from torchtitan_diloco.titan.checkpoint.selection import choose
+from torchtitan_diloco.titan.checkpoint.selection import choose_checkpoint
 from torchtitan_diloco.util.process import CommandResult
 
 KEPT_CHECKPOINTS = 3
@@ -97,7 +97,7 @@ class StoredSite:
         if self.untrained is None:
             self.untrained = self.learner
         discarded = rollbacks.discarded_on_request(self.folder, self.checkpoints)
-        marker = choose(self.checkpoints, ASKED, False, Ranks(), shutil.rmtree, discarded).seal
+        marker = choose_checkpoint(self.checkpoints, ASKED, False, Ranks(), shutil.rmtree, discarded).seal
         self.learner, self._saved = self.saves[marker.asked["index"]] if marker else (self.untrained, None)
         return super().run_job(*arguments)
 

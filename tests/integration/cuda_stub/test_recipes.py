@@ -15,7 +15,7 @@ from harness.real_run import REPO
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.util.versions import V04
 from torchtitan_diloco.workflows.plan.links import parse_link
-from torchtitan_diloco.workflows.plan.resources import RUNTIME, gpu_memory, tensor_memory
+from torchtitan_diloco.workflows.plan.resources import GPU_RUNTIME, gpu_memory, tensor_memory
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 
 RECIPES = REPO / "train_configs"
@@ -61,7 +61,7 @@ def check_memory(stub_gpus, tmp_path):
         ranks = job.nodes * job.ranks
         tensors = sum(tensor_memory(job.config, scenario.parameters, ranks).values())
         # PyTorch gets no more than `plan` allows it, so a fragmented allocator runs out of memory.
-        allowed = sum(gpu_memory(job.config, scenario.parameters, ranks).values()) - RUNTIME
+        allowed = sum(gpu_memory(job.config, scenario.parameters, ranks).values()) - GPU_RUNTIME
         is_hopper = "H100" in job.site.gpu or "GH200" in job.site.gpu
         environment = stub_gpus(devices=1, memory=allowed, capability=90 if is_hopper else 80)
         batch = PASSES * ranks * job.config.training.local_batch_size

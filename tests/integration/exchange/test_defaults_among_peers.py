@@ -15,7 +15,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, TransportConfig
 from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
 from torchtitan_diloco.exchange.transport import Hello
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 
 OLD, NEW = {"semi_sync.apply": "replace"}, {"semi_sync.apply": "rebase"}
 
@@ -44,7 +44,11 @@ def join_twice(lighthouse, island, islands=2):
 def test_a_waiting_island_gives_its_defaults_to_a_purged_one(kind, island, comes_first, patient_lighthouse):
     holder = with_history(patient_lighthouse, island, 1.0, slots=3 * (kind == "resumed"))
     calls = [
-        partial(join, holder, RunDefaults(OLD, Source.ORIGIN if kind == "branch" else Source.RELEASE)),
+        partial(
+            join,
+            holder,
+            RunDefaults(OLD, DefaultsSource.ORIGIN if kind == "branch" else DefaultsSource.RELEASE),
+        ),
         partial(join_twice, patient_lighthouse, 1 - island),
     ]
     with ThreadPoolExecutor(2) as pool:
@@ -53,7 +57,7 @@ def test_a_waiting_island_gives_its_defaults_to_a_purged_one(kind, island, comes
             futures[call] = pool.submit(call)
             time.sleep(0.5)
         joined, (purged, taken) = (futures[call].result(HANG_S) for call in calls)
-    assert taken == RunDefaults(OLD, Source.ORIGIN if kind == "branch" else Source.RUN)
+    assert taken == RunDefaults(OLD, DefaultsSource.ORIGIN if kind == "branch" else DefaultsSource.RUN)
     assert joined.present == (0, 1) and holder.state.describe() == purged.state.describe()
     leave(holder, purged)
 
@@ -62,7 +66,7 @@ def test_a_new_site_takes_the_defaults_of_a_running_island(patient_lighthouse):
     running = Gateway(patient_lighthouse, 0, 1.0)
     join(running, RunDefaults(OLD), islands=1)
     added, taken = join_twice(patient_lighthouse, 1, islands=1)
-    assert taken == RunDefaults(OLD, Source.RUN)
+    assert taken == RunDefaults(OLD, DefaultsSource.RUN)
     for gateway in (running, added):
         gateway.offer(1.0)
     assert [gateway.settle().participants for gateway in (running, added)] == [(0, 1)] * 2
@@ -74,7 +78,7 @@ def test_an_island_that_has_trained_keeps_its_defaults_and_is_judged_by_its_sett
     join(running, RunDefaults(OLD), islands=1)
     join(agreeing, RunDefaults(NEW), islands=1, settings=OLD, is_rejoining=True)
     with pytest.raises(UserError, match=r"must agree on semi_sync\.apply"):
-        join(other, RunDefaults(NEW, Source.RUN), islands=1)
+        join(other, RunDefaults(NEW, DefaultsSource.RUN), islands=1)
     leave(running, agreeing, other)
 
 
@@ -86,7 +90,7 @@ def test_gossip_passes_the_defaults_on(holder, patient_lighthouse):
             number, gossip.config_of(2), mailbox, 4, settings=defaults.values, defaults=defaults
         )
 
-    first = island(holder, RunDefaults(OLD, Source.ORIGIN))
+    first = island(holder, RunDefaults(OLD, DefaultsSource.ORIGIN))
     with ThreadPoolExecutor(1) as pool:
         training = pool.submit(first.run)
         with pytest.raises(OtherDefaults) as raised:
@@ -104,7 +108,10 @@ def test_sync_passes_the_defaults_on(holder, tmp_path):
         def island(number, defaults):
             return replicas.Learner(number, address, tmp_path, settings=defaults.values, defaults=defaults)
 
-        first, purged = island(holder, RunDefaults(OLD, Source.ORIGIN)), island(1 - holder, RunDefaults(NEW))
+        first, purged = (
+            island(holder, RunDefaults(OLD, DefaultsSource.ORIGIN)),
+            island(1 - holder, RunDefaults(NEW)),
+        )
         training = pool.submit(first.run)
         pool.submit(purged.run)
         until(lambda: purged.raised)

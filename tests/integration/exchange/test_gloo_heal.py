@@ -217,7 +217,7 @@ def test_a_state_that_is_being_read_stays_however_often_the_run_commits(
             client.fetch(first["key"], "anchor.0", into)
             assert into.complete
             client.state()  # somebody else begins
-        assert len(a.transport._states.server._shelf) == control_plane.SHELVED
+        assert len(a.transport._states.server._shelf) == control_plane.MAX_SNAPSHOTS
     leave(a)
 
 

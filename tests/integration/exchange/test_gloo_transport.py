@@ -540,7 +540,7 @@ def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_
     patient_lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first is told before it has offered the slot, the second after: both go on from there one day."""
-    monkeypatch.setattr(timeouts, "TOGETHER_S", 2.0)
+    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 2.0)
     a, b = founded(patient_lighthouse, 2)
     b.offer(1.0)
     with ThreadPoolExecutor(1) as pool:
@@ -556,7 +556,7 @@ def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_
 def test_an_island_that_goes_alone_holds_the_others_up_for_a_moment(
     lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "TOGETHER_S", 0.5)
+    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 0.5)
     a, b = founded(lighthouse, 2)
     b.offer(1.0)
     a.transport.leave("drain")

@@ -48,7 +48,7 @@ def silences_s() -> dict[frozenset, float]:
 @contextmanager
 def never_silent(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Require that a firewall would see packets on each connection that is opened in this context, and then left idle."""
-    monkeypatch.setattr(network, "IDLE_S", 1)
+    monkeypatch.setattr(network, "KEEP_ALIVE_IDLE_S", 1)
     before = silences_s()
     yield
     time.sleep(3.5)

@@ -27,7 +27,7 @@ SLOTS = 4
 def short(monkeypatch: pytest.MonkeyPatch) -> None:
     for transport in (HubTransport, SpoolTransport):
         monkeypatch.setattr(transport, "withdraw_s", 1.0)
-    monkeypatch.setattr(connection, "GOODBYE_S", 0.5)
+    monkeypatch.setattr(connection, "LEAVE_TIMEOUT_S", 0.5)
 
 
 def drain(island: HubIsland, slots: list[int]) -> list[str]:
@@ -127,7 +127,7 @@ def test_an_island_behind_a_spool_does_not_wait_for_a_mirror_that_is_away(make_h
 def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_another(
     make_hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "TOGETHER_S", 2.0)
+    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 2.0)
     hub = make_hub()
     first, second = (HubIsland(island, [hub.url]) for island in range(2))
     together([first.join, second.join], 30.0)

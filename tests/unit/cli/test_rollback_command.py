@@ -10,7 +10,7 @@ from tests.unit.outer.test_rollback_ranking import after
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.hub_commands import Target
+from torchtitan_diloco.net.hub_commands import RollbackTarget
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
@@ -157,7 +157,7 @@ def test_the_list_weighs_the_fragments_by_size_as_status_does():
         "anchor.0@5.safetensors": (4, ""),
         "anchor.1.safetensors": (1, ""),
     }
-    assert Target.of(8, state, "", files).tokens == 190
+    assert RollbackTarget.of(8, state, "", files).tokens == 190
 
 
 def test_a_kill_at_any_write_leaves_the_whole_request_or_none(run, monkeypatch):

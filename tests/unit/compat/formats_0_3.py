@@ -84,7 +84,7 @@ def resume_sparse() -> dict[str, Any]:
 
 def later_checkpoints() -> dict[str, Any]:
     exchanged = {
-        name: parameters.were_exchanged(Path(f"outputs/{name}/island-0/checkpoint")) for name in RUNS
+        name: parameters.were_frozen_exchanged(Path(f"outputs/{name}/island-0/checkpoint")) for name in RUNS
     }
     return formats.outer_checkpoints(RUNS) | {"frozen parameters were exchanged": exchanged}
 

@@ -16,7 +16,7 @@ from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.fields import as_data, items
 from torchtitan_diloco.config.validation import consistency
 from torchtitan_diloco.outer.history.amendments import differences
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.workflows.init import text
 
@@ -65,7 +65,7 @@ def begun_with(file: Path) -> RunDefaults:
     recorded = {
         name: as_data(getattr(config, name)) for name in ("job", "model", "training", "data", "semi_sync")
     }
-    return RunDefaults(defaults_of(recorded, {}), Source.RUN)
+    return RunDefaults(defaults_of(recorded, {}), DefaultsSource.RUN)
 
 
 def changes(file: Path, *, has_begun: bool) -> list[str]:

@@ -32,7 +32,7 @@ REPLACED = {"dataloader", "checkpoint", "metrics", "dump_folder"}
 
 def test_the_table_matches_the_installed_torchtitan() -> None:
     """If this fails: python -m torchtitan_diloco.titan.generate_catalog"""
-    assert json.loads(catalog.TABLE.read_text()) == json.loads(json.dumps(make_table()))
+    assert json.loads(catalog.CATALOG_FILE.read_text()) == json.loads(json.dumps(make_table()))
 
 
 def test_the_names_that_validate_knows_are_those_that_torchtitan_and_torch_take() -> None:
@@ -69,7 +69,7 @@ def loaded(tmp_path: Path, base: str, rest: str = "", *overrides: str) -> Any:
 def assets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every tokenizer that the functions name, since a start refuses one that is not there."""
     monkeypatch.chdir(tmp_path)
-    table = json.loads(catalog.TABLE.read_text())["bases"]
+    table = json.loads(catalog.CATALOG_FILE.read_text())["bases"]
     for folder in {values["model.hf_assets_path"] for values in table.values()}:
         Path(folder).mkdir(parents=True)
         (Path(folder) / "tokenizer.json").write_text("{}")

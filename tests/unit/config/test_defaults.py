@@ -15,7 +15,7 @@ from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.config.traits import TRANSPORTS, TransportTraits, method_traits
 from torchtitan_diloco.config.validation.consistency import LOCKSTEP, must_agree
 from torchtitan_diloco.config.validation.warnings import interval_notes
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.workflows.check import findings
 
@@ -203,7 +203,7 @@ def test_sync_waits_for_a_peer_almost_as_long_as_its_ranks_wait_for_each_other()
 def test_a_gossip_run_of_an_earlier_release_keeps_its_mathematics(edition):
     recorded = {"job": edition, "semi_sync": {"method": "gossip", "outer": {"momentum": 0.9}}}
     Path("run.toml").write_text(MINIMAL)
-    stored = RunDefaults(defaults_of(recorded, {}), Source.RUN)
+    stored = RunDefaults(defaults_of(recorded, {}), DefaultsSource.RUN)
     config = load_config("run.toml", {"semi_sync.method": "gossip"}, defaults=stored).config
     assert (config.semi_sync.sync_every, config.semi_sync.outer.momentum) == (100, 0.9)
     assert config.island.buffers == "outer_step"

@@ -13,7 +13,7 @@ from torchtitan_diloco.config.load import load_again, load_config, to_toml
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.reading.samples import open_sources
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import edition_1
 from torchtitan_diloco.workflows.run import launch
 from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder, run_record
@@ -79,7 +79,7 @@ NEW = {key: later for key, (_, later) in KEPT.items()}
 def test_the_sites_of_a_begun_run_keep_its_defaults_but_not_its_flags_or_timeouts(island):
     resolved = load_config("run.toml", {"island.id": island})
     assert kept(resolved) == BEGUN and get(resolved.config, TIMEOUT) == 777
-    assert resolved.defaults.source is Source.RUN
+    assert resolved.defaults.source is DefaultsSource.RUN
     assert resolved.origins["optimizer.beta2"] == "default that the run began with"
     assert "optimizer.beta2" not in resolved.written
 
@@ -118,7 +118,7 @@ def test_a_branch_inherits_those_of_the_data_and_the_inner_optimizer():
     branch = {"job.name": "branch", "checkpoint.initial_load_path": str(CHECKPOINT)}
     resolved = load_config("run.toml", branch | {"checkpoint.initial_load_model_only": False})
     assert kept(resolved) == NEW | {key: BEGUN[key] for key in ("optimizer.beta2", "data.held_out")}
-    assert resolved.defaults.source is Source.ORIGIN
+    assert resolved.defaults.source is DefaultsSource.ORIGIN
     assert kept(load_config("run.toml", branch)) == NEW
 
 
@@ -186,9 +186,9 @@ def test_a_new_site_prepares_the_runs_corpus_beside_the_one_that_its_own_default
         return open_sources(config)[config.data.sources[0].path].digest
 
     own = digest()
-    of_run = digest(defaults=RunDefaults(edition_1(), Source.RUN))
+    of_run = digest(defaults=RunDefaults(edition_1(), DefaultsSource.RUN))
     assert of_run != own == digest()
     for corpus in Path().glob("corpus*"):
         shutil.rmtree(corpus)
-    assert digest(defaults=RunDefaults(edition_1(), Source.RUN)) == of_run
+    assert digest(defaults=RunDefaults(edition_1(), DefaultsSource.RUN)) == of_run
     assert digest() == of_run  # the default accepts the corpus that is there

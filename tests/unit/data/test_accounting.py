@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.helpers.schedules import Feed, Sample, Schedule, source
-from torchtitan_diloco.data.auditing.audit import Account, Report, audit
+from torchtitan_diloco.data.auditing.audit import IslandLedger, Report, audit
 from torchtitan_diloco.data.auditing.ledger import Ledger, read_ledger, read_reading
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.exchange.peer.messages import Confirm
@@ -211,7 +211,7 @@ class Plain:
     def audit(self, running: bool = False) -> Report:
         entries, broken = read_ledger(self.folder / IslandPaths.ledger)
         assert broken == 0
-        account = Account(0, entries, read_reading(self.folder / IslandPaths.reading), running)
+        account = IslandLedger(0, entries, read_reading(self.folder / IslandPaths.reading), running)
         report = audit([account])
         assert report.ok and not report.slots and report.notes == []
         assert set(self.read.values()) <= {1}

@@ -16,7 +16,7 @@ from torchtitan_diloco.data.preparing import prepare as prepare_module
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.samples import open_sources
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 
 CODE = "import math\n\n\nclass Shape:\n    sides = {}\n\n    def area(self):\n        return math.pi\n"
@@ -83,7 +83,7 @@ def test_a_new_site_of_an_earlier_run_cuts_the_code_although_it_has_prepared_it_
         (corpus,) = open_sources(config)
         return load_manifest(corpus).counts.documents
 
-    begun = RunDefaults(defaults_of({"job": {"edition": edition}}, {}), Source.RUN)
+    begun = RunDefaults(defaults_of({"job": {"edition": edition}}, {}), DefaultsSource.RUN)
     assert documents_of_run(RunDefaults()) == FILES
     assert documents_of_run(begun) == FILES * PARAGRAPHS
     assert documents_of_run(RunDefaults()) == FILES

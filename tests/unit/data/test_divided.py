@@ -18,10 +18,10 @@ from tests.helpers.divided_corpora import (
 from tests.helpers.token_files import write_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data.auditing.audit import Account, audit
+from torchtitan_diloco.data.auditing.audit import IslandLedger, audit
 from torchtitan_diloco.data.divided.index import INDEX, SHARDS, Division, File, load_division, part_folder
 from torchtitan_diloco.data.preparing import writer
-from torchtitan_diloco.data.reading.branches import SampleOrder, carry_over, described
+from torchtitan_diloco.data.reading.branches import SampleOrder, carry_over, source_entry
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.reading.streams import Part, Picks, Source, ids_of
@@ -309,7 +309,7 @@ def test_a_wrong_share_is_refused_on_any_machine(tmp_path, keys, flags, message)
 
 
 def test_a_branch_keeps_the_positions_in_all_shards(tokens):
-    sources = {"a": described(str(tokens), 5000)}
+    sources = {"a": source_entry(str(tokens), 5000)}
     positions = {"a/3": 2, "a/1000": 4}
     assert carry_over(positions, SampleOrder(0, 64, sources), SampleOrder(0, 128, sources)) == (positions, [])
 
@@ -322,7 +322,7 @@ def audit_of(parts, consumed):
         start = {"kind": "start", "sources": {"a": source.describe("web")}, "holds": {}}
         commit = {"kind": "commit", "t": 0, "island": island, "slot": 0, "tokens_total": 1, "lineage": "x"}
         commit |= {"parent": "", "consumed": {0: consumed}, "skipped": {}, "members": {}}
-        accounts.append(Account(island, json.loads(json.dumps([start, commit]))))
+        accounts.append(IslandLedger(island, json.loads(json.dumps([start, commit]))))
     return audit(accounts)
 
 

@@ -12,7 +12,7 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.data.reading.source_weights import known_weights
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 
@@ -108,5 +108,5 @@ def test_a_weight_that_is_added_later_leaves_the_others_in_proportion():
 
 @pytest.mark.parametrize("edition", [1, 2])
 def test_a_run_of_an_earlier_release_keeps_equal_weights(edition):
-    stored = RunDefaults(defaults_of({"job": {"edition": edition}}, {}), Source.RUN)
+    stored = RunDefaults(defaults_of({"job": {"edition": edition}}, {}), DefaultsSource.RUN)
     assert known_weights(load(PLAIN, defaults=stored)) == [1, 1]

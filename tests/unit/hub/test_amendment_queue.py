@@ -10,7 +10,7 @@ from torchtitan_diloco.hub.core import amendment_queue
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_commands import Entry
+from torchtitan_diloco.net.hub_commands import AmendmentEntry
 from torchtitan_diloco.outer.history.amendments import (
     LR,
     LR_SCALE,
@@ -26,7 +26,7 @@ from torchtitan_diloco.store.hub_state import claim
 
 
 def request(hub, changes, name="1"):
-    return hub.request_amendment(Entry(name, changes))
+    return hub.request_amendment(AmendmentEntry(name, changes))
 
 
 def fates(hub):

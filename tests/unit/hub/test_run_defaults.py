@@ -22,7 +22,7 @@ from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_commands import fetch_terms
 from torchtitan_diloco.net.hub_protocol import Problem
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.hub_state import stored_terms
 
 OF_RUN = RunDefaults({"semi_sync.codec.wire": "fp32"})
@@ -57,9 +57,9 @@ def test_a_new_site_gets_the_defaults_and_joins_as_the_same_incarnation(kind: st
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("source", [Source.ORIGIN, Source.RUN])
+@pytest.mark.parametrize("source", [DefaultsSource.ORIGIN, DefaultsSource.RUN])
 def test_a_waiting_island_yields_to_a_later_one_with_a_higher_source(
-    source: Source, kind: str, tmp_path: Path
+    source: DefaultsSource, kind: str, tmp_path: Path
 ) -> None:
     higher = RunDefaults(OF_RUN.values, source)
     with (

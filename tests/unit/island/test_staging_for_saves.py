@@ -8,7 +8,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
 from tests.helpers import held_out_run, tiny
-from torchtitan_diloco.island.staging import KeptCopy, local
+from torchtitan_diloco.island.staging import KeptCopy, local_shard
 
 
 def test_each_save_has_the_values_of_its_moment_in_the_memory_of_the_last() -> None:
@@ -26,15 +26,15 @@ def test_each_save_has_the_values_of_its_moment_in_the_memory_of_the_last() -> N
         for save in (1, 2, 3):
             copy = stager.stage(state)
             moment, plain = copy["optimizer"]["moment"], copy["weight"]
-            kept.add((local(moment).data_ptr(), plain.data_ptr()))
+            kept.add((local_shard(moment).data_ptr(), plain.data_ptr()))
             with torch.no_grad():  # training goes on
                 weight += 1
-                local(sharded).mul_(2)
+                local_shard(sharded).mul_(2)
                 rates[0] /= 2
                 state["optimizer"]["step"] += 1  # type: ignore[index]
             assert torch.equal(plain, torch.full((4, 3), save - 1.0)) and not plain.requires_grad
             assert isinstance(moment, DTensor) and moment.placements == sharded.placements
-            assert torch.equal(local(moment), whole * 2 ** (save - 1))
+            assert torch.equal(local_shard(moment), whole * 2 ** (save - 1))
             assert copy["optimizer"]["rates"] == [0.1 / 2 ** (save - 1)]
             assert copy["optimizer"]["step"] == save
         assert len(kept) == 1
@@ -51,7 +51,7 @@ def test_any_view_is_staged() -> None:
             views = [base[2:], base.T, base[:, 1], base[1].expand(2, 3), base[:0], base[3, 2]]
             staged = KeptCopy().stage({str(number): view for number, view in enumerate(views)})
             for copy, view in zip(staged.values(), views, strict=True):
-                assert torch.equal(local(copy), local(view))
+                assert torch.equal(local_shard(copy), local_shard(view))
 
 
 def test_an_asynchronous_save_of_one_kv_head_resumes_exactly(tmp_path: Path) -> None:

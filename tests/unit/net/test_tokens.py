@@ -54,8 +54,8 @@ def test_a_token_is_made_on_a_file_system_without_links(tmp_path, monkeypatch):
 @pytest.fixture
 def token(tmp_path, monkeypatch):
     """The empty file of an account's token."""
-    monkeypatch.setenv(tokens.FOLDER, str(tmp_path))
-    path = tmp_path / tokens.FULL
+    monkeypatch.setenv(tokens.FOLDER_VARIABLE, str(tmp_path))
+    path = tmp_path / tokens.FULL_TOKEN
     path.touch(0o600)
     return path
 
@@ -82,7 +82,7 @@ def test_an_unusable_token_of_the_account_keeps_the_chain(token, monkeypatch, te
 
 def test_a_hub_starts_although_the_reader_token_is_unusable(token):
     token.write_text("a" * 16)
-    token.with_name(tokens.READ_ONLY).write_text("short")
+    token.with_name(tokens.READER_TOKEN).write_text("short")
     assert list(account_digests()) == [OWNER]
 
 

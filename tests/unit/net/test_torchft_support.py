@@ -9,7 +9,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.semi_sync.methods.sync.quorum import open_lockstep
-from torchtitan_diloco.util.versions import import_failure, interface_problem
+from torchtitan_diloco.util.versions import torchft_import_failure, torchft_interface_problem
 
 
 def start():
@@ -26,7 +26,7 @@ def start():
     ],
 )
 def test_both_interfaces_are_known(methods, is_known):
-    assert (interface_problem(methods) is None) == is_known
+    assert (torchft_interface_problem(methods) is None) == is_known
 
 
 def test_an_unknown_interface_is_refused_before_the_island_connects(monkeypatch):
@@ -47,7 +47,7 @@ def test_a_missing_torchft_names_the_version_to_build(monkeypatch):
 
 def test_a_dependency_that_breaks_the_import_is_named():
     error = ImportError("cannot import name 'LoggingHandler'", name="opentelemetry.sdk._logs")
-    message = str(import_failure("transport.kind = gloo", error))
+    message = str(torchft_import_failure("transport.kind = gloo", error))
     assert (
         "LoggingHandler" in message and "opentelemetry-sdk<1.46" in message and "from source" not in message
     )

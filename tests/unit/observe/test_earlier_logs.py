@@ -6,7 +6,13 @@ from msgspec.structs import astuple
 
 from harness.event_logs import EPOCH, TOKENS, EventLog
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.observe.summary.folder import MOST_LOGS, Received, RunFolder, joined, save_report
+from torchtitan_diloco.observe.summary.folder import (
+    MOST_LOGS,
+    Received,
+    RunFolder,
+    joined_summary,
+    save_report,
+)
 from torchtitan_diloco.observe.summary.model import HubState, IslandReport, Run, Summary
 from torchtitan_diloco.observe.views.tokens import accounts_of, run_account
 
@@ -41,7 +47,7 @@ def received(*reports):
 
 def test_two_logs_give_the_summary_of_one_log_with_both_jobs(report_of):
     whole = report_of(job(job(EventLog(), 0), 1, merged=40 * TOKENS)).summary
-    both = joined([report_of(job(EventLog(), number)).summary for number in (0, 1)])
+    both = joined_summary([report_of(job(EventLog(), number)).summary for number in (0, 1)])
     for name in ("origin", "account", "landmarks", "deadline", "merge_t", "fault_count", "state"):
         assert getattr(both, name) == getattr(whole, name), name
     assert both.held_out.all() == whole.held_out.all() == both.latest_held_out
@@ -88,7 +94,7 @@ def test_a_later_rollback_discards_the_steps_of_the_lost_log(report_of):
     later = job(EventLog(), 1)
     later.step = 10
     later.event("rewind", generation=1, to=10)
-    summary = joined([report_of(job(EventLog(), 0)).summary, report_of(later).summary])
+    summary = joined_summary([report_of(job(EventLog(), 0)).summary, report_of(later).summary])
     assert summary.totals.tokens == 10 * TOKENS and summary.held_out.all() == []
 
 
@@ -113,6 +119,6 @@ def test_the_hubs_folder_and_the_new_log_are_one_run(tmp_path, report_of):
 def test_a_lost_log_still_shows_that_the_deltas_of_a_queued_island_were_merged(report_of):
     witness = report_of(EventLog().start().join().train(20, participants=[0, 1])).summary
     alone = report_of(EventLog(t=EPOCH + JOB_S).start().join(20).train(10, participants=[0])).summary
-    seen = joined([witness, alone]).contributions
+    seen = joined_summary([witness, alone]).contributions
     assert seen[1] == witness.contributions[1]
     assert seen[0] == {0: (witness.contributions[0][0][1], alone.contributions[0][0][1])}

@@ -12,7 +12,12 @@ from torchtitan_diloco import train
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.observe import milestone_command
 from torchtitan_diloco.observe.milestone_command import Publisher, following
-from torchtitan_diloco.store.milestones import MilestoneWriter, failure_in, list_milestones, set_aside_after
+from torchtitan_diloco.store.milestones import (
+    MilestoneWriter,
+    command_failure_in,
+    list_milestones,
+    set_aside_after,
+)
 
 NOTE = 'echo "$DILOCO_MILESTONE_STEP" >> steps'
 BLOCKED = f"{NOTE}; until [ -e go ]; do sleep 0.01; done"
@@ -142,7 +147,7 @@ def test_a_command_that_exits_on_the_signal_of_a_stop_has_not_failed(folder):
         folder.is_stopping = True
         (folder.home / "go").touch()
         finish()
-    assert not failure_in(folder.path) and "has yet to run" in folder.reports[0]
+    assert not command_failure_in(folder.path) and "has yet to run" in folder.reports[0]
 
 
 @pytest.mark.parametrize("end, failure", [("[ -e once ] ||", ""), ("", "ended with code -10")])
@@ -212,8 +217,10 @@ def test_a_failure_is_an_alert_until_a_command_succeeds(folder, script, problem)
     with folder.following(script, timeout_s=0.2) as finish:
         folder.add(1)
         finish()
-    assert problem in failure_in(folder.path) and set(folder.reports) == {failure_in(folder.path)}
+    assert problem in command_failure_in(folder.path) and set(folder.reports) == {
+        command_failure_in(folder.path)
+    }
     with folder.following(NOTE) as finish:
         folder.add(2)
         finish()
-    assert folder.steps() == ["2"] and not folder.reports[-1] and not failure_in(folder.path)
+    assert folder.steps() == ["2"] and not folder.reports[-1] and not command_failure_in(folder.path)

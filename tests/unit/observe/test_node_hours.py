@@ -3,7 +3,7 @@
 import pytest
 
 from harness.event_logs import EventLog
-from torchtitan_diloco.observe.summary.folder import RunFolder, joined
+from torchtitan_diloco.observe.summary.folder import RunFolder, joined_summary
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.completion import node_fields
 from torchtitan_diloco.observe.views.dashboard import dashboard
@@ -55,7 +55,7 @@ def test_a_site_that_has_lost_its_folder_keeps_its_hours(log, tmp_path):
     for name in "ab":
         job(log, 100, nodes=2)
         log.train(10).write(tmp_path / name)
-    summary = joined([RunFolder(tmp_path / name).read().summaries()[0] for name in "ab"])
+    summary = joined_summary([RunFolder(tmp_path / name).read().summaries()[0] for name in "ab"])
     assert (summary.node_s, summary.trained_node_s) == pytest.approx((200, 40))
 
 

@@ -17,7 +17,7 @@ from torchtitan_diloco.observe.reading import (
     read_island,
     read_state,
 )
-from torchtitan_diloco.semi_sync.gateway_calls import report
+from torchtitan_diloco.semi_sync.gateway_calls import report_waiting
 from torchtitan_diloco.store.events import Trace
 
 
@@ -274,7 +274,9 @@ def test_a_log_is_read_in_blocks_and_its_end_gives_the_current_step(tmp_path, mo
 
 def test_a_wait_keeps_its_remedy_and_leaves_out_its_progress(tmp_path):
     trace = Trace(tmp_path, 0, "first")
-    report(trace, Waiting("the hub", 0.0, "wrong token; copy the new one").more("at a:1").more("so far 1 MB"))
+    report_waiting(
+        trace, Waiting("the hub", 0.0, "wrong token; copy the new one").more("at a:1").more("so far 1 MB")
+    )
     trace.close()
     assert read_island(tmp_path).waiting == "the hub (wrong token; copy the new one)"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from torchtitan_diloco.outer.history.membership import awaited, least, may_bootstrap
+from torchtitan_diloco.outer.history.membership import bootstrap_minimum, describe_bootstrap, may_bootstrap
 
 
 @pytest.mark.parametrize(
@@ -12,13 +12,13 @@ from torchtitan_diloco.outer.history.membership import awaited, least, may_boots
 def test_all_bootstrap_at_once_and_fewer_only_where_the_rule_lets_them_when_the_timeout_is_over(
     rule, islands, fewest
 ):
-    assert least(rule, islands) == fewest
+    assert bootstrap_minimum(rule, islands) == fewest
     for present in range(1, islands + 1):
         assert may_bootstrap(rule, islands, present, overdue=False) == (present == islands)
         assert may_bootstrap(rule, islands, present, overdue=True) == (present >= fewest)
 
 
 def test_who_is_waited_for_is_said_with_when_fewer_will_do():
-    assert awaited("wait_all", 3, 5.0) == "3 islands"
-    assert awaited("majority", 2, 5.0) == "2 islands"
-    assert awaited("any", 3, 5.0) == "3 islands, or 1 of them after 5 s (lighthouse.patience_s)"
+    assert describe_bootstrap("wait_all", 3, 5.0) == "3 islands"
+    assert describe_bootstrap("majority", 2, 5.0) == "2 islands"
+    assert describe_bootstrap("any", 3, 5.0) == "3 islands, or 1 of them after 5 s (lighthouse.patience_s)"

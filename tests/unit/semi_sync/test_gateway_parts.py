@@ -91,11 +91,11 @@ def test_a_passed_hash_state_gives_the_checksum_of_the_whole(sizes):
     values, whole, state = (
         torch.arange(sum(sizes), dtype=torch.float32),
         Checksum(),
-        bytes(storage.STATE_BYTES),
+        bytes(storage.HASH_STATE_BYTES),
     )
     whole.add(values.numpy())
     for part in values.split(sizes):
-        state, (_, found) = storage._update(part, state)
+        state, (_, found) = storage._hash_part(part, state)
     assert found.hex() == whole.hex()
 
 

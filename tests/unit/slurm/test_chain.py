@@ -341,7 +341,7 @@ def test_an_option_that_scontrol_would_misread_replaces_the_jobs(slurm, directiv
 
 
 def test_a_faulty_node_comes_and_goes_without_a_loss_of_place(slurm):
-    restarts.note(Path("outputs/bad-nodes"), "n2", "GPU 0 has errors")
+    restarts.note_faulty_node(Path("outputs/bad-nodes"), "n2", "GPU 0 has errors")
     slurm.submit()
     Path("outputs/bad-nodes/n2").unlink()
     slurm.submit()

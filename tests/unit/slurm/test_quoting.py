@@ -132,7 +132,7 @@ def test_a_data_path_may_use_a_variable_that_only_the_job_has(capsys: Capture) -
 
 def test_only_node_names_are_excluded(capsys: Capture) -> None:
     for name in ("node-1", NEWLINE, ".nfs0001", "my notes"):
-        restarts.note(Path("outputs/bad-nodes"), name, "broken")
+        restarts.note_faulty_node(Path("outputs/bad-nodes"), name, "broken")
     assert submit({}) == 0
     assert "#SBATCH --exclude=node-1\n" in capsys.readouterr().out
 

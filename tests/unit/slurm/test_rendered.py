@@ -85,12 +85,12 @@ def test_a_short_job_is_not_drained_at_its_start(render: Render) -> None:
 
 
 def test_nodes_that_were_found_broken_are_left_out_for_a_week(render: Render) -> None:
-    folder = restarts.folder_of(RunConfig())
+    folder = restarts.faulty_nodes_folder(RunConfig())
     for number in range(20):
-        restarts.note(folder, f"lrdn{number:04}", "GPU 2: damaged memory")
+        restarts.note_faulty_node(folder, f"lrdn{number:04}", "GPU 2: damaged memory")
         os.utime(folder / f"lrdn{number:04}", (time.time() - number * 3600,) * 2)
     assert f"#SBATCH --exclude={','.join(f'lrdn{n:04}' for n in range(16))}\n" in render("leonardo")
-    assert restarts.left_out(folder, time.time() + 7 * 86400 - 1800) == ["lrdn0000"]
+    assert restarts.excluded_nodes(folder, time.time() + 7 * 86400 - 1800) == ["lrdn0000"]
     for file in folder.iterdir():
         file.unlink()
     assert "--exclude=" not in render("leonardo")
@@ -112,7 +112,7 @@ def test_the_last_exclude_has_the_nodes_of_the_site_the_user_and_preflight(
     Path("avoided").write_text("# slow\na[1,3] # since May\n\nb\n")
     Path("sites").mkdir()
     Path("sites/leonardo.toml").write_text('directives = ["--exclude=old", "--exclusive"]')
-    restarts.note(restarts.folder_of(RunConfig()), "faulty", "GPU 2: damaged memory")
+    restarts.note_faulty_node(restarts.faulty_nodes_folder(RunConfig()), "faulty", "GPU 2: damaged memory")
     script = render("leonardo", "--slurm.directives", json.dumps([option]))
     options = re.findall(r"^#SBATCH (.*)", script, re.MULTILINE)
     assert options[-1] == "--exclude=old,a[1,3],b,faulty"

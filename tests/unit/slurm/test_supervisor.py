@@ -216,7 +216,7 @@ def test_a_job_continues_down_to_min_nodes() -> None:
     assert job.answer["watch_batch_host"] == ["d"] and job.environment[FEWER_NODES] == ""
     assert job.crash(nodes="a b c").answer["launch"] == [*"abc"] and job.answer["watch_batch_host"] == ["c"]
     assert "on 3 of 4 nodes, the island's batch is 25% smaller" in job.environment[FEWER_NODES]
-    restarts.note(Path("outputs/bad-nodes"), "a", "damaged memory")
+    restarts.note_faulty_node(Path("outputs/bad-nodes"), "a", "damaged memory")
     assert job.crash().answer["launch"] == [*"bc"] and job.answer["update_successors"][1] == "ExcNodeList=a"
     assert job.crash(responding="a b").answer["exit"] == ["1"] and "needs 2 (slurm.min_nodes)" in job.log
 
@@ -234,7 +234,7 @@ def test_nodes_that_the_layout_cannot_use_are_spares() -> None:
 
 
 def test_no_node_is_blamed_for_a_failed_test_or_for_an_old_fault() -> None:
-    restarts.note(Path("outputs/bad-nodes"), "b", "repaired since")
+    restarts.note_faulty_node(Path("outputs/bad-nodes"), "b", "repaired since")
     assert Job().crash(responding="c").answer["launch"] == [*"abcd"]
 
 

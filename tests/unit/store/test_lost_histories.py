@@ -12,7 +12,12 @@ from torchtitan_diloco.outer.history import lineage
 from torchtitan_diloco.outer.history.lineage import Takeover
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import Trace
-from torchtitan_diloco.store.milestones import MilestoneWriter, Progress, ancestry, list_milestones
+from torchtitan_diloco.store.milestones import (
+    MilestoneCommandProgress,
+    MilestoneWriter,
+    ancestry,
+    list_milestones,
+)
 from torchtitan_diloco.store.outer_state import write_outer
 from torchtitan_diloco.store.rollbacks import discard_lost, record_loss
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
@@ -94,7 +99,7 @@ def test_a_site_that_is_only_behind_the_winner_has_lost_nothing(site):
 
 def test_the_command_gets_no_lost_milestone_and_learns_which_ones_it_has_had(site):
     publisher = IslandPublisher(load_config(site.run / "config.toml").config, site.place.parent)
-    had = Progress(begun={one.step: ancestry(one.outer) for one in publisher.usable()})
+    had = MilestoneCommandProgress(begun={one.step: ancestry(one.outer) for one in publisher.usable()})
     assert not publisher.knows_history()
     site.save(winner := site.winner())
     assert publisher.knows_history() and [one.step for one in publisher.usable()] == [10, 20]

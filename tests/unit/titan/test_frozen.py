@@ -13,7 +13,7 @@ from tests.unit.compat.scenario import hub
 from tests.unit.compat.scenario import train as train_through_hub
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.parameters import MARK
+from torchtitan_diloco.island.parameters import WITHOUT_FROZEN
 
 FROZEN = ("tok_embeddings", "layers.0.feed_forward")
 TRAINED = 2048 * 16 + 4 * 16 * 16 + 3 * 16
@@ -63,7 +63,7 @@ def test_only_the_trainable_parameters_change_and_travel(run: Path) -> None:
 
 def test_a_run_that_exchanged_them_keeps_its_fragments(run: Path) -> None:
     straight = train(run, "--island.exchange_frozen")
-    assert MARK not in json.loads((run / "island-0/checkpoint/step-4/outer.json").read_text())
+    assert WITHOUT_FROZEN not in json.loads((run / "island-0/checkpoint/step-4/outer.json").read_text())
     assert train(run, "--checkpoint.load_step=4")["logged"][0] == straight["logged"][4]
     assert exchanged(run) > TRAINED
     assert held_out_run.evaluate(run)["loss"] == pytest.approx(held_out_run.validations(run)[7], abs=1e-5)

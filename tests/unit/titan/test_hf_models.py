@@ -328,7 +328,7 @@ def test_a_config_cannot_name_a_kernel_to_download():
         "_attn_implementation": "a/b",
         "attn_implementation": "a/b",
     }
-    assert "a/b" not in hf_config.settings(document)["model.hf_fields"]
+    assert "a/b" not in hf_config.transformers_settings(document)["model.hf_fields"]
 
 
 @pytest.mark.parametrize(

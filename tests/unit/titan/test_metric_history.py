@@ -12,7 +12,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tests.helpers import islands, tiny
 from tests.helpers.checkpointed_island import config_of, train
 from tests.helpers.text_data import numbered, text_loader, text_options
-from torchtitan_diloco.observe.wandb_run import POINTS, RUN_ID, WandbWriter, thinned
+from torchtitan_diloco.observe.wandb_run import COPIED_POINTS, RUN_ID, WandbWriter, thinned
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.titan.api import metrics
@@ -134,7 +134,7 @@ def test_after_a_rollback_a_new_wandb_run_has_the_surviving_and_the_retrained_st
 def test_a_long_history_is_thinned_but_keeps_its_last_step_and_its_validations() -> None:
     steps = {step: {"loss": 1.0} | ({} if step % 1000 else {"held-out": 1.0}) for step in range(1, 20_002)}
     kept = thinned(steps)
-    assert len(kept) <= POINTS + 20 and {*range(1000, 20_001, 1000), 20_001} <= kept.keys()
+    assert len(kept) <= COPIED_POINTS + 20 and {*range(1000, 20_001, 1000), 20_001} <= kept.keys()
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 from tests.helpers import team_project
 from tests.helpers.team_project import PROJECT, island_config
 from torchtitan_diloco.outer.history.amendments import differences, differing_values
-from torchtitan_diloco.outer.spec import SETTING, as_settings, describe_differences
+from torchtitan_diloco.outer.spec import MODEL_OUTPUTS, describe_differences, identity_settings
 from torchtitan_diloco.titan.model import outputs
 
 sys.path.append(str(PROJECT))
@@ -56,7 +56,7 @@ def site(tmp_path, monkeypatch):
 
         monkeypatch.setattr(Changed, "change", change)
         team_project.register(monkeypatch, config, TWO)
-        return outputs.as_settings(island_config(*flags))
+        return outputs.outputs_as_settings(island_config(*flags))
 
     return site
 
@@ -83,7 +83,7 @@ def test_the_outputs_do_not_depend_on_an_islands_settings_or_on_dropout(site):
         "--debug.seed=7",
     )
     random_state = torch.get_rng_state()
-    assert SETTING in site() and site(dropout, *flags) == site()
+    assert MODEL_OUTPUTS in site() and site(dropout, *flags) == site()
     assert torch.get_rng_state().equal(random_state)
 
 
@@ -104,7 +104,7 @@ def test_a_model_that_runs_only_in_bfloat16_is_compared_too(site):
         return change
 
     assert not differences(site(), site(scaled(1)), ())
-    assert differences(site(), site(scaled(2)), ()) == [SETTING]
+    assert differences(site(), site(scaled(2)), ()) == [MODEL_OUTPUTS]
 
 
 def test_a_model_that_needs_the_trainer_is_not_refused(site, caplog):
@@ -114,6 +114,6 @@ def test_a_model_that_needs_the_trainer_is_not_refused(site, caplog):
 
 
 def test_a_changed_setting_is_named_instead_of_the_outputs(site):
-    one = site() | as_settings({"model.norm_eps": 1e-5})
-    other = site(lambda _, hidden: hidden * 2) | as_settings({"model.norm_eps": 1.0})
+    one = site() | identity_settings({"model.norm_eps": 1e-5})
+    other = site(lambda _, hidden: hidden * 2) | identity_settings({"model.norm_eps": 1.0})
     assert differences(one, other, ()) == ["model.norm_eps"]

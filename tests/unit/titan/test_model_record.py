@@ -141,17 +141,17 @@ def test_freezing_a_module_does_not_change_the_outputs(stopped, tmp_path):
 def test_a_users_model_is_compared_by_what_its_code_builds(tmp_path: Path) -> None:
     from torchtitan.models.common.moe import MoE
 
-    from torchtitan_diloco.outer.spec import changed
+    from torchtitan_diloco.outer.spec import identity_differences
     from torchtitan_diloco.titan.model.identity import architecture
     from torchtitan_diloco.titan.model.spec import model_spec
 
     before = architecture(spec := model_spec(ModelConfig(name="deepseek_v3")))
-    assert changed(before, architecture(model_spec(ModelConfig(name="deepseek_v3", expert_bias=False)))) == [
-        "model.expert_bias"
-    ]
+    assert identity_differences(
+        before, architecture(model_spec(ModelConfig(name="deepseek_v3", expert_bias=False)))
+    ) == ["model.expert_bias"]
     spec.model.norm.eps = 0.1
     next(spec.traverse(MoE.Config))[1].router.route_scale = 2.0
-    assert changed(before, architecture(spec)) == ["model.eps", "model.route_scale"]
+    assert identity_differences(before, architecture(spec)) == ["model.eps", "model.route_scale"]
 
 
 @pytest.mark.parametrize("place", ["run", "without its file", "a copied milestone"])

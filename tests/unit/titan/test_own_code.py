@@ -26,7 +26,7 @@ from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import differences
-from torchtitan_diloco.outer.samples.assignment import SETTING as FIRST_SEQUENCE
+from torchtitan_diloco.outer.samples.assignment import FIRST_SEQUENCE
 from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.titan.own_code.checks import FoldedData, require_loader_parts

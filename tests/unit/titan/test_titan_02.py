@@ -13,7 +13,7 @@ from tests.helpers import forked_ranks, islands, tiny, titan_02
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.checkpoint.initial_tensors import current_name, dcp_headers
+from torchtitan_diloco.titan.checkpoint.initial_tensors import dcp_headers, name_after_02
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.export.model import BlankModel
 
@@ -33,8 +33,8 @@ def update_error(folder: Path, run: str) -> float:
     """Return the largest difference between our weights after step 6 and TorchTitan 0.2's."""
     last = folder / run / "step-6"
     theirs = read(last, dcp_headers(str(last)))
-    ours = read(folder / "outputs/trial/island-0/checkpoint/step-6", map(current_name, theirs))
-    return max(float((ours[current_name(name)] - tensor).abs().max()) for name, tensor in theirs.items())
+    ours = read(folder / "outputs/trial/island-0/checkpoint/step-6", map(name_after_02, theirs))
+    return max(float((ours[name_after_02(name)] - tensor).abs().max()) for name, tensor in theirs.items())
 
 
 def require_same_step(folder: Path, run: str, result: dict) -> None:
@@ -194,7 +194,7 @@ def test_the_experts_of_qwen3_have_a_place():
     model = BlankModel(config)
     stored = ("experts.w1", "experts.w2", "experts.w3", "expert_bias", "router.gate.weight")
     wanted = {name for name in model.stored(model.blank) if ".moe." in name}
-    assert {current_name(f"layers.0.moe.{name}") for name in stored} == wanted
+    assert {name_after_02(f"layers.0.moe.{name}") for name in stored} == wanted
 
 
 @pytest.mark.slow

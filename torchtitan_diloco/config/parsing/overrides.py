@@ -16,7 +16,7 @@ from torchtitan_diloco.config.parsing.titan_02 import (
 from torchtitan_diloco.config.parsing.values import unknown_key
 from torchtitan_diloco.config.schema.fields import keys, schema_name, sections
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.registry import TABLES, is_option
+from torchtitan_diloco.outer.registry import OPTION_TABLES, is_option
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +148,6 @@ def _mistake(key: str) -> str:
     for retired in (key, key.split(".")[0]):
         if retired in RETIRED:
             return f"gone in TorchTitan 0.3: {RETIRED[retired]}"
-    if key in sections() or key in TABLES:
+    if key in sections() or key in OPTION_TABLES:
         return f"is a section; settings are written --{key}.KEY value"
     return unknown_key(key)

@@ -29,7 +29,7 @@ from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
 from torchtitan_diloco.config.parsing.values import (
     WrongValue,
     check_value,
-    describe,
+    describe_value,
     near_item_keys,
     nearest_choice,
     parse_text,
@@ -54,7 +54,7 @@ from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.config.validation.ranges import TABLE_RANGES
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
-from torchtitan_diloco.outer.registry import OUTER, TABLES, build_options, is_option, options_in
+from torchtitan_diloco.outer.registry import OPTION_TABLES, OUTER, build_options, is_option, options_in
 
 Refusal = Callable[[str], str | None]
 """Key -> reason it is not allowed here, or None."""
@@ -62,9 +62,9 @@ Refusal = Callable[[str], str | None]
 Problem = tuple[Where | None, str, str]
 """A location, a key and a message."""
 
-KEY = "islands"
+ISLANDS = "islands"
 
-SECTION = "fault_tolerance"
+FAULT_TOLERANCE = "fault_tolerance"
 _DEFAULT_SYNC_STEPS = 5
 """TorchTitan v0.2's default for ``fault_tolerance.sync_steps``."""
 
@@ -139,11 +139,11 @@ class Reader:
                 self.retired(key, here, value)
             elif is_option(key):
                 self.option(key, here, value)
-            elif key in sections() or key in TABLES or _has_old_keys(key):
+            elif key in sections() or key in OPTION_TABLES or _has_old_keys(key):
                 if isinstance(value, dict):
                     self.read(value, here)
                 else:
-                    self.problem(here, f"must be a table, written [{key}], got {describe(value)}")
+                    self.problem(here, f"must be a table, written [{key}], got {describe_value(value)}")
             elif key in keys():
                 self.named_value(key, here, value)
             elif key in RETIRED or (path and self.key(path) in RETIRED):
@@ -198,7 +198,7 @@ class Reader:
         """Entries of an array of tables, as instances of the dataclass ``table``."""
         key = dotted(path)
         if not isinstance(value, list):
-            self.problem(path, f"must be an array of tables, written [[{key}]], got {describe(value)}")
+            self.problem(path, f"must be an array of tables, written [[{key}]], got {describe_value(value)}")
             return []
         entries = []
         for i, entry in enumerate(value):
@@ -207,7 +207,7 @@ class Reader:
             if isinstance(entry, dict):
                 values = self.fields(table, entry, here)
             else:
-                self.problem(here, f"must be a table, written [[{key}]], got {describe(entry)}")
+                self.problem(here, f"must be a table, written [[{key}]], got {describe_value(entry)}")
             if values is None:
                 # Keep a placeholder, so that later indexes stay correct.
                 values = dict.fromkeys(required(table), "")
@@ -338,16 +338,18 @@ def read_islands(
 ) -> list[Island]:
     """Read the [[islands]] tables in order, adding errors to ``problems``."""
     if not isinstance(written, list):
-        got = describe(written)
+        got = describe_value(written)
         problems.add(
-            lines.get((KEY,), otherwise), KEY, f"must be an array of tables, written [[islands]], got {got}"
+            lines.get((ISLANDS,), otherwise),
+            ISLANDS,
+            f"must be an array of tables, written [[islands]], got {got}",
         )
         return []
     found = []
     taken: set[int] = set()
     nameless: list[IslandTable] = []
     for i, entry in enumerate(written):
-        root: KeyPath = (KEY, i)
+        root: KeyPath = (ISLANDS, i)
         layer = Layer()
         reader = Reader(problems, layer, lines, otherwise=otherwise, root=root, refusal=why_shared)
         values = None
@@ -364,7 +366,7 @@ def read_islands(
             reader.read({name: entry[name] for name, message in typos.items() if not message})
             values = reader.fields(IslandTable, own, root)
         else:
-            reader.problem(root, f"must be a table, written [[islands]], got {describe(entry)}")
+            reader.problem(root, f"must be a table, written [[islands]], got {describe_value(entry)}")
         table = IslandTable(**(values or {"id": 0}), settings=layer.values)
         if values is None:
             nameless.append(table)
@@ -390,14 +392,14 @@ def _island_key_suggestion(name: str, value: object, root: KeyPath) -> str:
 def _check_island_ids(problems: Problems, islands: list[Island]) -> None:
     first: dict[int, str] = {}
     for i, island in enumerate(islands):
-        key = f"{KEY}[{i}].id"
+        key = f"{ISLANDS}[{i}].id"
         where = island.layer.where.get("id")
         number = island.table.id
         if number in first:
             problems.add(
                 where, key, f"({number}) is already that of {first[number]}; give each island its own"
             )
-        first.setdefault(number, f"{KEY}[{i}]")
+        first.setdefault(number, f"{ISLANDS}[{i}]")
         if number < 0:
             island.layer.bad.add("island.id")  # already reported for the table
 
@@ -421,20 +423,20 @@ def island_configs(config: RunConfig) -> list[RunConfig]:
 
 def read_fault_tolerance(reader: Reader, written: object) -> None:
     """Translate [fault_tolerance] into the reader's layer. Call after reading the other sections."""
-    here = (*reader.root, SECTION)
+    here = (*reader.root, FAULT_TOLERANCE)
     if not isinstance(written, dict):
-        reader.problem(here, f"must be a table, written [{SECTION}], got {describe(written)}")
+        reader.problem(here, f"must be a table, written [{FAULT_TOLERANCE}], got {describe_value(written)}")
         return
     enable = written.get("enable")
     if not isinstance(enable, bool):
-        what = "is missing" if enable is None else f"must be true or false, got {describe(enable)}"
+        what = "is missing" if enable is None else f"must be true or false, got {describe_value(enable)}"
         reader.problem(
             (*here, "enable"),
             f"{what}; true converts the table to [semi_sync], and false ignores it",
         )
-    known = [f"{SECTION}.enable", *FAULT_TOLERANCE_MOVED, *FAULT_TOLERANCE_RETIRED]
+    known = [f"{FAULT_TOLERANCE}.enable", *FAULT_TOLERANCE_MOVED, *FAULT_TOLERANCE_RETIRED]
     for name, value in written.items():
-        key = f"{SECTION}.{name}"
+        key = f"{FAULT_TOLERANCE}.{name}"
         path = (*here, name)
         if key not in known:
             near = nearest_choice(key, known)
@@ -457,7 +459,7 @@ def read_fault_tolerance(reader: Reader, written: object) -> None:
 
 def _apply_v02_defaults(reader: Reader, written: dict[str, Any]) -> None:
     """Apply v0.2's defaults to an enabled [fault_tolerance] table."""
-    here = (*reader.root, SECTION)
+    here = (*reader.root, FAULT_TOLERANCE)
     if "semi_sync_method" not in written and "semi_sync.method" not in reader.layer.values:
         reader.layer.put("semi_sync.method", "sync", reader.at(here))
         reader.note(
@@ -473,12 +475,12 @@ def _apply_v02_defaults(reader: Reader, written: dict[str, Any]) -> None:
         reader.layer.put("training.global_batch_size", total // islands, reader.at((*reader.root, *key)))
         reader.note(
             (*reader.root, *key),
-            f"({total}) counted all islands with [{SECTION}]; it is read as {total // islands} per island",
+            f"({total}) counted all islands with [{FAULT_TOLERANCE}]; it is read as {total // islands} per island",
             "write that value when you move to [semi_sync]",
         )
 
 
-class Text(str):
+class OptionText(str):
     """An option from the command line, whose type is not known yet."""
 
 
@@ -517,7 +519,7 @@ def convert_options(table: str, options: type | None, owner: str, layer: Layer) 
                 raise WrongValue(f"{owner} has no options; remove it")
             if name not in known:
                 raise WrongValue(unknown_item_key(name, table, options))
-            is_text = isinstance(value, Text)
+            is_text = isinstance(value, OptionText)
             layer.values[key] = (
                 parse_text(known[name], str(value)) if is_text else check_value(known[name], value)
             )

@@ -37,18 +37,20 @@ def too_deep(value: object, levels: int = MAX_DEPTH) -> bool:
 
 def written_values(toml: str) -> dict[str, Any]:
     """Return a file's values by dotted key. An array of tables is one value. Raises ValueError if it is not TOML."""
-    return dotted(tomllib.loads(toml))
+    return by_dotted_key(tomllib.loads(toml))
 
 
 def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     return sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key))
 
 
-def dotted(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def by_dotted_key(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Return the values of nested tables by dotted key."""
     found: dict[str, Any] = {}
     for name, value in table.items():
-        found |= dotted(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
+        found |= (
+            by_dotted_key(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
+        )
     return found
 
 

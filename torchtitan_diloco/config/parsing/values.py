@@ -21,7 +21,7 @@ from torchtitan_diloco.config.schema.fields import (
     sections,
 )
 from torchtitan_diloco.config.validation.errors import without_secrets
-from torchtitan_diloco.outer.registry import TABLES
+from torchtitan_diloco.outer.registry import OPTION_TABLES
 
 _INTEGER = re.compile(r"[+-]?[0-9][0-9_]*")
 _EXPONENT = re.compile(r"[+-]?[0-9]+(\.[0-9]+)?[eE][+]?[0-9]+")
@@ -47,7 +47,7 @@ class WrongValue(Exception):
     """The value does not fit; the message completes "<key>: ..."."""
 
 
-def describe(value: object) -> str:
+def describe_value(value: object) -> str:
     """Return a TOML value in words."""
     if isinstance(value, bool):
         return f"a boolean ({str(value).lower()})"
@@ -100,7 +100,9 @@ def check_value(kind: Kind, value: Any) -> Any:
             return value
         if kind.choices:
             hint = "; write it without quotes" if isinstance(value, str) and value.isdigit() else ""
-            raise WrongValue(f"must be an integer or {_one_of(kind.choices)}, got {describe(value)}{hint}")
+            raise WrongValue(
+                f"must be an integer or {_one_of(kind.choices)}, got {describe_value(value)}{hint}"
+            )
     elif kind.base == "bool":
         if isinstance(value, bool):
             return value
@@ -110,14 +112,14 @@ def check_value(kind: Kind, value: Any) -> Any:
         if value in kind.choices:
             return value
         if kind.choices:
-            raise WrongValue(f"must be an array, {_one_of(kind.choices)}, got {describe(value)}")
+            raise WrongValue(f"must be an array, {_one_of(kind.choices)}, got {describe_value(value)}")
     elif isinstance(value, str):
         if kind.base == "choice" and value not in kind.choices:
             near = nearest_choice(value, kind.choices)
             hint = f"; did you mean {json.dumps(near)}?" if near else ""
             raise WrongValue(f"must be {_one_of(kind.choices)}, got {_quoted(value)}{hint}")
         return value
-    raise WrongValue(f"must be {_expected(kind)}, got {describe(value)}{_without_quotes(kind, value)}")
+    raise WrongValue(f"must be {_expected(kind)}, got {describe_value(value)}{_without_quotes(kind, value)}")
 
 
 def _expected(kind: Kind) -> str:
@@ -221,7 +223,7 @@ def unknown_key(path: str, options: Iterable[str] = ()) -> str:
     ``options`` names the options of the plug-in that the key's section selects.
     """
     section, _, leaf = path.rpartition(".")
-    has_plugin = f"{section}.options" in TABLES
+    has_plugin = f"{section}.options" in OPTION_TABLES
     hint = f" (the keys of a plug-in go in [{section}.options])" if has_plugin else ""
     scored = [(_likeness(leaf, name) + _SAME_SECTION, f"{section}.options.{name}") for name in options]
     for old, moved in (FAULT_TOLERANCE_MOVED | MOVED).items():
@@ -259,7 +261,7 @@ def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
 def unknown_section(path: str) -> tuple[str, str]:
     """Return the error message for an unknown table, and the schema's name of the closest section or ""."""
     leaf = path.rpartition(".")[2]
-    headers = {s: f"[{s}]" for s in (*sections(), *TABLES)}
+    headers = {s: f"[{s}]" for s in (*sections(), *OPTION_TABLES)}
     headers |= {key: f"[[{key}]]" for key in keys() if is_array_of_tables(key)}
     scored = [(max(_likeness(path, s), _likeness(leaf, s.rpartition(".")[2])), h) for s, h in headers.items()]
     best = [ALIASES[path]] if path in ALIASES else list(dict.fromkeys(_best(scored)))

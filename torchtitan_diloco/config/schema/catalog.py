@@ -12,9 +12,9 @@ from typing import Any
 from torchtitan_diloco.config.parsing.values import nearest_choice
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.ranges import (
-    ADDITIONS,
+    CATALOG_ADDITIONS,
+    CATALOG_FILE,
     NEW_TEXT_MODELS,
-    TABLE,
     is_user_base,
     text_models,
 )
@@ -30,8 +30,8 @@ ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "va
 
 @cache
 def _table() -> dict[str, Any]:
-    table: dict[str, Any] = json.loads(TABLE.read_text(encoding="utf-8"))
-    own = json.loads(ADDITIONS.read_text(encoding="utf-8")) if V04 else table
+    table: dict[str, Any] = json.loads(CATALOG_FILE.read_text(encoding="utf-8"))
+    own = json.loads(CATALOG_ADDITIONS.read_text(encoding="utf-8")) if V04 else table
     if installed("torchtitan") not in ("", own["torchtitan"]):
         from torchtitan_diloco.titan.generate_catalog import make_table
 

@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
-from torchtitan_diloco.outer.registry import TABLES, is_option
+from torchtitan_diloco.outer.registry import OPTION_TABLES, is_option
 
 Marker = TypeVar("Marker")
 
@@ -139,7 +139,11 @@ def put(config: RunConfig, path: str, value: Any) -> None:
 
 def options(config: RunConfig) -> dict[str, Any]:
     """Return the options of the configuration's plug-ins by dotted key. They are not among the ``keys``."""
-    return {f"{table}.{name}": value for table in TABLES for name, value in attrgetter(table)(config).items()}
+    return {
+        f"{table}.{name}": value
+        for table in OPTION_TABLES
+        for name, value in attrgetter(table)(config).items()
+    }
 
 
 def as_data(section: Any) -> dict[str, Any]:
@@ -150,7 +154,7 @@ def as_data(section: Any) -> dict[str, Any]:
 def items(config: RunConfig) -> Iterator[tuple[str, Any]]:
     """(dotted key, value) of a configuration, in schema order; list items of tables as "data.sources[0].path"."""
     last_keys = {path.rpartition(".")[0]: path for path in keys()}
-    table_after = {last_keys[table.rpartition(".")[0]]: table for table in TABLES}
+    table_after = {last_keys[table.rpartition(".")[0]]: table for table in OPTION_TABLES}
     for path in keys():
         yield from leaves(path, get(config, path))
         if table := table_after.get(path):  # a plug-in's options follow the keys of its section

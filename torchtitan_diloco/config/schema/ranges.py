@@ -20,9 +20,9 @@ from torchtitan_diloco.util import units
 from torchtitan_diloco.util.units import epoch_seconds
 from torchtitan_diloco.util.versions import V04, V05
 
-TABLE = Path(assets.__file__).parent / "torchtitan.json"
+CATALOG_FILE = Path(assets.__file__).parent / "torchtitan.json"
 """The catalog of models and config functions; see `catalog`."""
-ADDITIONS = TABLE.with_name("torchtitan_05.json" if V05 else "torchtitan_04.json")
+CATALOG_ADDITIONS = CATALOG_FILE.with_name("torchtitan_05.json" if V05 else "torchtitan_04.json")
 """The families and flavors that 0.4 or 0.5 adds. Everything else means there what it does on 0.3."""
 
 TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
@@ -224,7 +224,7 @@ POINT_IN_TIME = Range(
     'a date and time such as "2026-03-01T18:00:00", or epoch seconds',
 )
 SLURM_TIME = Range(
-    lambda v: not v or (bool(units.seconds(v)) and not CONTROL.search(v)),
+    lambda v: not v or (bool(units.slurm_seconds(v)) and not CONTROL.search(v)),
     "a walltime of more than 0, D-HH:MM:SS or HH:MM:SS",
 )
 SHELL_LINES = Range(lambda v: not any(CONTROL.search(line) for line in v), "shell lines, one in each string")

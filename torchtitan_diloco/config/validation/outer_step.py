@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.semi_sync import MergeConfig, OuterConfig, 
 from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.optim.registry import OPTIONAL_KEYS, readers_of
-from torchtitan_diloco.outer.optim.schedule import SETTING as ADAPTIVE
+from torchtitan_diloco.outer.optim.schedule import ADAPTIVE_SETTING as ADAPTIVE
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED, WIRE_SETTINGS
 from torchtitan_diloco.outer.sparsity import CHUNK, MULTIPLE, kept_per_chunk
 

@@ -495,7 +495,7 @@ def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[Br
         *broken_merging(config),
         *broken_codec(config),
         *broken_muon(config),
-        *hf_config.broken_settings(config),
+        *hf_config.broken_transformers_settings(config),
         *broken_budget(config),
         *broken_decoupled(config),
         *broken_gossip(config),

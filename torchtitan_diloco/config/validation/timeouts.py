@@ -5,7 +5,7 @@ from collections.abc import Container, Iterator, Sequence
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.outer.history.membership import founder_of
+from torchtitan_diloco.outer.history.membership import choose_initial_member
 
 OFFLINE_S = 7200.0
 """Default of ``island.offline_timeout_s`` over HTTP."""
@@ -144,12 +144,12 @@ def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
         )
 
 
-def founder_notes(config: RunConfig, weights_at: Sequence[int]) -> Iterator[Finding]:
+def initial_member_notes(config: RunConfig, weights_at: Sequence[int]) -> Iterator[Finding]:
     """Name the island that bootstraps a warm start over gloo, if that is not ``lighthouse.first_island``."""
     first = config.lighthouse.first_island
     if not commits_among_peers(config):
         return
-    initial_member = founder_of(first, weights_at)
+    initial_member = choose_initial_member(first, weights_at)
     if initial_member != first:
         yield Finding(
             f"lighthouse.first_island: island {first} has no checkpoint.initial_load_path, so a new run waits for "

@@ -133,7 +133,7 @@ class Span:
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class IslandLedger:
     """One island's ledger entries.
 
     ``reading`` is its ``reading.json``. ``running`` means that it may still commit the samples it has read.
@@ -194,7 +194,9 @@ def audit_run(runs: Sequence[Path], *, setting: str = "RUN", events: Run | None 
             if broken:
                 notes.append(f"{path}: {broken} lines cannot be read and are left out")
             running = _will_continue(IslandPaths(path.parent).state)
-            ledgers.append(Account(island, entries, read_reading(IslandPaths(path.parent).reading), running))
+            ledgers.append(
+                IslandLedger(island, entries, read_reading(IslandPaths(path.parent).reading), running)
+            )
     report = audit(ledgers)
     report.notes += notes
     _check_coverage(report, ledgers, events or read_folders(*runs))
@@ -229,7 +231,7 @@ def _will_continue(state: Path) -> bool:
         return False
 
 
-def _check_coverage(report: Report, ledgers: Sequence[Account], run: Run) -> None:
+def _check_coverage(report: Report, ledgers: Sequence[IslandLedger], run: Run) -> None:
     """A ledger has the slots of all islands, but only up to its island's last one."""
     present = {ledger.island for ledger in ledgers}
     members = {int(i) for ledger in ledgers for entry in ledger.entries for i in entry.get("members", ())}
@@ -240,7 +242,7 @@ def _check_coverage(report: Report, ledgers: Sequence[Account], run: Run) -> Non
     report.partial = bool(report.missing_islands) and (is_separate or not is_current)
 
 
-def audit(ledgers: Sequence[Account]) -> Report:
+def audit(ledgers: Sequence[IslandLedger]) -> Report:
     """Audit a run from its islands' ledgers. Each ledger covers all slots committed while that island was a member."""
     report = Report()
     sources = _sources(ledgers, report)
@@ -277,7 +279,7 @@ def audit(ledgers: Sequence[Account]) -> Report:
     return report
 
 
-def _sources(ledgers: Sequence[Account], report: Report) -> dict[str, dict[str, Any]]:
+def _sources(ledgers: Sequence[IslandLedger], report: Report) -> dict[str, dict[str, Any]]:
     sources: dict[str, dict[str, Any]] = {}
     for ledger in ledgers:
         for entry in ledger.starts:
@@ -296,7 +298,9 @@ def _sources(ledgers: Sequence[Account], report: Report) -> dict[str, dict[str, 
     return sources
 
 
-def _after_rollbacks(ledgers: Sequence[Account], report: Report) -> tuple[Sequence[Account], list[Entry]]:
+def _after_rollbacks(
+    ledgers: Sequence[IslandLedger], report: Report
+) -> tuple[Sequence[IslandLedger], list[Entry]]:
     """Return the ledgers of the surviving history, and the rollbacks that are part of it."""
     rollbacks = rollbacks_in(entry for ledger in ledgers for entry in ledger.entries)
     if not rollbacks:
@@ -305,7 +309,7 @@ def _after_rollbacks(ledgers: Sequence[Account], report: Report) -> tuple[Sequen
     report.notes.append(f"the run was rolled back to step {steps}; the discarded history is not counted")
     latest = rollbacks[-1]["generation"]
 
-    def has_followed(ledger: Account) -> bool:
+    def has_followed(ledger: IslandLedger) -> bool:
         return any(rollback["generation"] == latest for rollback in rollbacks_in(ledger.entries))
 
     ledgers = [
@@ -319,7 +323,7 @@ def _after_rollbacks(ledgers: Sequence[Account], report: Report) -> tuple[Sequen
     return ledgers, rollbacks_in(entry for ledger in ledgers for entry in ledger.entries)
 
 
-def _head(ledgers: Sequence[Account], history: History, report: Report) -> Entry | None:
+def _head(ledgers: Sequence[IslandLedger], history: History, report: Report) -> Entry | None:
     """Return the run's head: the newest island head that is not an ancestor of another."""
     last = {
         ledger.island: next((e for e in reversed(ledger.entries) if e["kind"] in ("head", "commit")), None)
@@ -422,7 +426,7 @@ def _gap_note(previous: Entry | None, gap: Entry, samples: int) -> str:
 
 
 def _add_reads(
-    spans: dict[str, list[Span]], ledgers: Sequence[Account], on_chain: set[str], lineage: str
+    spans: dict[str, list[Span]], ledgers: Sequence[IslandLedger], on_chain: set[str], lineage: str
 ) -> None:
     """Add the samples that islands recorded as read but did not commit."""
     for ledger in ledgers:
@@ -447,7 +451,7 @@ def _add(spans: dict[str, list[Span]], streams: Mapping[str, Sequence[int]], isl
         spans[name].append(Span(begin, end, "read", island, cause))
 
 
-def _held(chain: Sequence[Entry], ledgers: Sequence[Account]) -> set[str]:
+def _held(chain: Sequence[Entry], ledgers: Sequence[IslandLedger]) -> set[str]:
     """Streams that an island of the last slot can read; before the first slot, that any island can."""
     if commits := [entry for entry in chain if entry["kind"] == "commit"]:
         all_holds = list(commits[-1]["members"].values())
@@ -554,7 +558,7 @@ def _count(
         row.deferred += number
 
 
-def describe(report: Report, tokens: Sequence[str] = ()) -> str:
+def describe_report(report: Report, tokens: Sequence[str] = ()) -> str:
     """Format a table of epochs, the lines about ``tokens``, the lost ranges with their causes, and the problems."""
     if report.empty and report.ok:
         return "no island has joined the run yet: there is nothing to audit"

@@ -30,7 +30,7 @@ from torchtitan_diloco.data.preparing.formats import (
 )
 from torchtitan_diloco.errors import UserError, os_reason
 
-SUFFIX = ".ipynb"
+NOTEBOOK_SUFFIX = ".ipynb"
 _EMBEDDED_PICTURE = re.compile(r"(?<=;base64,)[A-Za-z0-9+/=]+")
 """The content of a data URL, which is how Colab stores a picture in a Markdown cell."""
 _NOTEBOOK_REMEDY = "repair it, or select the other files with a quoted glob pattern"
@@ -121,7 +121,7 @@ class DocumentReader:
         try:
             if self.format == "file":
                 lines = self._lines(parsers.PIECE_CHARACTERS)
-                if format_suffix(self._path) == SUFFIX:
+                if format_suffix(self._path) == NOTEBOOK_SUFFIX:
                     lines = _cell_texts("".join(lines))
                 yield from parsers.whole_text(lines)
                 return

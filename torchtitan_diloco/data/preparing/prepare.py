@@ -29,7 +29,7 @@ from torchtitan_diloco.data.manifest import (
     holds_corpus_files,
     is_manifest,
     load_manifest,
-    remedy,
+    missing_corpus_remedy,
     sha256_file,
     verify,
     verify_sizes,
@@ -42,11 +42,11 @@ from torchtitan_diloco.data.preparing.sources import (
     BATCH_CHARACTERS,
     CHUNK_BYTES,
     Chunk,
-    Settings,
+    SettingNames,
     Sources,
     check_fits,
     check_same_source,
-    cut,
+    cut_into_chunks,
     is_saved_dataset,
     skipped_note,
     workers_for,
@@ -67,7 +67,7 @@ from torchtitan_diloco.util.files import appearing_folder, exclusive, publish, r
 
 logger = logging.getLogger(__name__)
 
-__all__ = ["Manifest", "Progress", "Settings", "ensure_prepared", "load_manifest", "prepare", "verify"]
+__all__ = ["Manifest", "Progress", "SettingNames", "ensure_prepared", "load_manifest", "prepare", "verify"]
 
 _SETTINGS = "settings.txt"
 _WHOLE_CODE = ", with code kept whole"
@@ -92,7 +92,7 @@ class _Job:
     tokenizer_dir: str
     tokenizer_sha256: str
     seq_len: int
-    settings: Settings
+    settings: SettingNames
     progress: Callable[[Progress], None] | None = field(default=None)
     jobs: int | None = None
     report: Callable[[str], None]
@@ -109,7 +109,7 @@ def prepare(
     *,
     text_key: str = "text",
     progress: Callable[[Progress], None] | None = None,
-    settings: Settings | None = None,
+    settings: SettingNames | None = None,
     jobs: int | None = None,
     input_format: Format | None = None,
     report: Callable[[str], None] = logger.info,
@@ -139,7 +139,7 @@ def prepare(
         UserError: an input, the tokenizer or the output cannot be used, the disk is full, or `output` holds
         something else.
     """
-    settings = settings or Settings()
+    settings = settings or SettingNames()
     if jobs is not None and jobs < 1:
         raise UserError(f"--jobs: must be at least 1, not {jobs}; leave it out for one per core")
     if max_bad_rows < 0:
@@ -236,7 +236,7 @@ def _create(target: Path, job: _Job) -> Manifest:
         if not _is_free(target):
             return _existing(target, job)
         work = _work_folder(target)
-        chunks = cut(job.sources)
+        chunks = cut_into_chunks(job.sources)
         try:
             if locked and _is_large(job, chunks):
                 _require_same_settings(work, job)
@@ -274,7 +274,7 @@ def ensure_prepared(
     Raises UserError as `prepare` does, and when the corpus is absent and `prepare_from` empty, or does not
     fit the arguments.
     """
-    settings = Settings()
+    settings = SettingNames()
     if _is_free(Path(path)):
         if prepare_from:
             return prepare(
@@ -294,7 +294,8 @@ def ensure_prepared(
         )
     if not (Path(path) / FILE_NAME).exists():
         raise Absent(
-            f"{settings.output}: no prepared corpus at {path}: {remedy(path, tokenizer=tokenizer_dir, seq_len=seq_len)}"
+            f"{settings.output}: no prepared corpus at {path}: "
+            f"{missing_corpus_remedy(path, tokenizer=tokenizer_dir, seq_len=seq_len)}"
         )
     manifest = load_manifest(path)
     check_fits(manifest, path, tokenizer_dir, seq_len)
@@ -329,7 +330,7 @@ def check_options(
         )
 
 
-def _require_apart(inputs: Sequence[str | Path], target: Path, settings: Settings) -> None:
+def _require_apart(inputs: Sequence[str | Path], target: Path, settings: SettingNames) -> None:
     """Raise UserError if the output is or contains an input, so that no later error advises removing it."""
     output = target.resolve()
     for given in inputs:

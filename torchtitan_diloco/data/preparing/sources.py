@@ -326,7 +326,7 @@ class Chunk:
     bytes: int
 
 
-def cut(sources: Sources, chunk_bytes: int = CHUNK_BYTES) -> list[Chunk]:
+def cut_into_chunks(sources: Sources, chunk_bytes: int = CHUNK_BYTES) -> list[Chunk]:
     """Split all files, in order, into chunks of whole documents and about ``chunk_bytes``, for parallel, resumable work.
 
     Compressed files, JSON arrays, CSV and Arrow are read from the start, so each file is one chunk.
@@ -386,7 +386,7 @@ def workers_for(chunks: list[Chunk], jobs: int | None) -> int:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Settings:
+class SettingNames:
     """User-facing names of the arguments, for error messages."""
 
     input: str = "data.sources.prepare_from"
@@ -400,7 +400,7 @@ def check_seq_len(manifest: Manifest, path: str | Path, seq_len: int) -> None:
     if manifest.seq_len != seq_len:
         raise UserError(
             Finding(
-                f"{Settings().seq_len}: is {seq_len}, but the corpus {path} was prepared for {manifest.seq_len}",
+                f"{SettingNames().seq_len}: is {seq_len}, but the corpus {path} was prepared for {manifest.seq_len}",
                 f"set it to {manifest.seq_len}, or prepare the corpus again in another folder",
             )
         )
@@ -412,7 +412,7 @@ def check_fits(manifest: Manifest, path: str | Path, tokenizer_dir: str | Path, 
     if manifest.tokenizer.sha256 != tokenizer_sha256(assets.resolve(tokenizer_dir)):
         raise UserError(
             Finding(
-                f"{Settings().tokenizer}: the tokenizer {tokenizer_dir} is not the one that the corpus {path} was "
+                f"{SettingNames().tokenizer}: the tokenizer {tokenizer_dir} is not the one that the corpus {path} was "
                 f"prepared with ({manifest.tokenizer.path})",
                 "use that tokenizer, or prepare the corpus again in another folder",
             )
@@ -428,7 +428,7 @@ def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -
         made_from = ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources[:3])
         made_from += ", ..." * (len(manifest.sources) > 3)
         raise UserError(
-            f"{Settings().input}: the corpus {path} was made from {made_from}, not from {prepare_from} as it is now; "
+            f"{SettingNames().input}: the corpus {path} was made from {made_from}, not from {prepare_from} as it is now; "
             "remove the corpus or give another path"
         )
 
@@ -442,7 +442,7 @@ def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str) -> bool
             for record in manifest.sources
         )
     whole = manifest.input_format == "file"
-    given = list(named_files([prepare_from], Settings().input, is_prepared=True, whole=whole))
+    given = list(named_files([prepare_from], SettingNames().input, is_prepared=True, whole=whole))
     sizes = [(name, file.stat().st_size if file.exists() else -1) for name, file in given]
     if sizes != [(record.name, record.bytes) for record in manifest.sources]:
         return False

@@ -51,7 +51,7 @@ class SampleOrder:
     sources: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
-def described(path: str, samples: int) -> dict[str, Any]:
+def source_entry(path: str, samples: int) -> dict[str, Any]:
     """Return an entry of ``SampleOrder.sources``."""
     own_shards = {"shards": SHARDS} if is_divided(path) else {}
     return {"path": path, "samples": samples, "text": text_identity(path), **own_shards}
@@ -248,7 +248,7 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
                     retired,
                 )
                 samples = split(whole, config.data.held_out, placement)[0]
-                entry = described(source.path, len(samples)) | {"weight": weight, "setting": source.weight}
+                entry = source_entry(source.path, len(samples)) | {"weight": weight, "setting": source.weight}
                 sources[samples.digest[:NAME_LENGTH]] = entry
     return sources
 

@@ -19,7 +19,13 @@ from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import shares_of
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents
 from torchtitan_diloco.data.tokens.listing import reads_token_files
-from torchtitan_diloco.data.tokens.reader import MappedFile, TokenCorpus, Vocabulary, decoded, vocabulary_of
+from torchtitan_diloco.data.tokens.reader import (
+    MappedFile,
+    TokenCorpus,
+    Vocabulary,
+    decoded_text,
+    vocabulary_of,
+)
 from torchtitan_diloco.data.tokens.source import described_files
 from torchtitan_diloco.errors import Finding, UserError
 
@@ -130,7 +136,7 @@ def framing_warnings(config: RunConfig) -> Iterator[Finding]:
             yield (
                 Finding(
                     f"{start} end with the id {end}, which is ordinary text for this tokenizer "
-                    f"({decoded([end], vocabulary)}), "
+                    f"({decoded_text([end], vocabulary)}), "
                     "so they were made with another tokenizer or without an end token",
                     "check model.hf_assets_path",
                 )

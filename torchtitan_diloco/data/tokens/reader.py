@@ -270,7 +270,7 @@ def require_tokenizer(
             raise truncated(unfinished[0], vocabulary.eos_id, setting)
 
 
-def decoded(ids: Sequence[int], vocabulary: Vocabulary | None) -> str:
+def decoded_text(ids: Sequence[int], vocabulary: Vocabulary | None) -> str:
     """Return the first ids as quoted text with escaped control characters, or as numbers without a tokenizer."""
     ids = list(ids[:SHOWN_TOKENS])
     if vocabulary is None or vocabulary.tokenizer is None or not _in_range(ids, vocabulary):
@@ -310,7 +310,7 @@ def tokenizer_warnings(
         others = f" and {len(foreign) - 1} more of {len(sample)} sampled files" if foreign[1:] else ""
         yield Finding(
             f"the ids of {foreign[0].path}{others} are not what this tokenizer makes of any text, so they seem to be "
-            f"another tokenizer's{named}. They begin {decoded(first_ids(foreign[0]), vocabulary)}",
+            f"another tokenizer's{named}. They begin {decoded_text(first_ids(foreign[0]), vocabulary)}",
             "use the tokenizer that made the files",
         )
 

@@ -37,7 +37,7 @@ from torchtitan_diloco.net.http.client import CHECKSUM, FILLED, ROOM, DirectTran
 from torchtitan_diloco.net.http.hedging import LINES
 from torchtitan_diloco.net.http.server import http_server
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.tokens import RunKey, matches
+from torchtitan_diloco.net.tokens import RunKey, is_same_proof
 from torchtitan_diloco.outer.history.amendments import amended
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
@@ -46,7 +46,7 @@ from torchtitan_diloco.util.runtime import end_training_unless, report_only, sta
 
 logger = logging.getLogger(__name__)
 
-SHELVED = 2  # maximum snapshots kept: the latest, and the previous one while a peer reads it
+MAX_SNAPSHOTS = 2  # maximum snapshots kept: the latest, and the previous one while a peer reads it
 MESSAGE_LIMIT = 1 << 20  # bytes; a header names every stream the island has read, some 20 bytes each
 PEER_TIMEOUT_S = 10.0  # one request to a peer
 BUSY_S = 5.0  # timeout for a query to the exchange thread
@@ -62,7 +62,7 @@ class ControlServer:
     """Serves this island's messages, settings and outer state to its peers.
 
     The routes run in the server's thread on rank 0, and any thread may ``publish``. A snapshot never changes, and stays
-    pinned while a peer reads it, up to ``SHELVED``. So a download may outlast many slots.
+    pinned while a peer reads it, up to ``MAX_SNAPSHOTS``. So a download may outlast many slots.
 
     Args:
         ticket: What every request must present.
@@ -124,7 +124,7 @@ class ControlServer:
             # Dropping a snapshot restarts its reader's heal. Of several heals, the oldest continues.
             now = time.monotonic()
             read = [key for key in earlier if now - self._read.get(key, float("-inf")) <= PEER_TIMEOUT_S]
-            kept = read[: SHELVED - 1]
+            kept = read[: MAX_SNAPSHOTS - 1]
             self._shelf = {key: self._shelf[key] for key in (*kept, last)}
             self._read = {key: at for key, at in self._read.items() if key in self._shelf}
 
@@ -136,7 +136,7 @@ class ControlServer:
             self._shelf = {}  # the server is part of a reference cycle
 
     def _refused(self, request: Request) -> Response | None:
-        if not matches(request.headers.get(TICKET), self._ticket):
+        if not is_same_proof(request.headers.get(TICKET), self._ticket):
             return JSONResponse({"error": "this island admits only the islands of its run"}, status_code=403)
         return None
 

@@ -24,12 +24,12 @@ from torchft.process_group import ManagedProcessGroup, ProcessGroupGloo, create_
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Cost, Lockstep, Unproven, first_line
-from torchtitan_diloco.exchange.gloo.membership import replica_name
+from torchtitan_diloco.exchange.gloo.membership import sync_replica_name
 from torchtitan_diloco.exchange.gloo.process_group import authenticate, group_on
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.util.network import bracketed
 from torchtitan_diloco.util.runtime import time
-from torchtitan_diloco.util.versions import unknown_interface
+from torchtitan_diloco.util.versions import unknown_torchft_interface
 
 logger = logging.getLogger(__name__)
 
@@ -277,7 +277,7 @@ class ManagedLockstep(Lockstep):
             store_addr=address.strip("[]"),
             store_port=int(port),
             lighthouse_addr=lighthouse.address,
-            replica_id=replica_name(island.id, key),
+            replica_id=sync_replica_name(island.id, key),
             hostname=bracketed(host),
             heartbeat_interval=timedelta(seconds=lighthouse.heartbeat_interval_s),
             init_sync=False,
@@ -305,7 +305,7 @@ class ManagedLockstep(Lockstep):
             self._group.wanted is None
         ):  # the Manager only records an error of ``configure`` or ``reconfigure``
             raise UserError(
-                unknown_interface(f"its Manager did not configure the process group ({self.cause})")
+                unknown_torchft_interface(f"its Manager did not configure the process group ({self.cause})")
             )
         if not self._level:
             # A member was absent, possibly in another group, so the existing connections are unreliable.

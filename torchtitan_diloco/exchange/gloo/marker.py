@@ -18,7 +18,7 @@ from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.mark_status import (
     finished_islands,
     latest_marks,
-    marks_of_run,
+    marks_of_origin,
     override_since,
     standing_end,
     with_news,
@@ -27,19 +27,25 @@ from torchtitan_diloco.net.marks import (
     MARK_EVERY_S,
     Mark,
     name_digest,
-    numbers,
     of_token,
     parse,
+    progress_in,
     replica_ids,
     spell,
 )
 from torchtitan_diloco.observe.reading import is_chain_stopped
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.history.in_effect import requests_of
-from torchtitan_diloco.outer.history.lineage import EARLIEST, UNKNOWN, Origin, Takeover, is_replaced
+from torchtitan_diloco.outer.history.lineage import (
+    EARLIEST_ORIGIN,
+    UNKNOWN_ORIGIN,
+    Origin,
+    Takeover,
+    is_replaced,
+)
 from torchtitan_diloco.outer.history.rollback import Rollback, united, unpack
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.store.migrations.records import from_numbers
+from torchtitan_diloco.store.migrations.records import marks_from_numbers
 from torchtitan_diloco.store.rollbacks import News, read_news, store_news
 from torchtitan_diloco.util.runtime import time
 
@@ -114,7 +120,7 @@ class Marker:
         if self.is_new:  # the run that an earlier job has heard of may have been repeated since
             self._store(News())
         elif not self._has_joined:  # a member learns from its peers
-            began = (self.origin or UNKNOWN).began
+            began = (self.origin or UNKNOWN_ORIGIN).began
             self._store(with_news(self.news, marks, self._hello.island, began, self._primary.standing))
         return marks
 
@@ -138,7 +144,9 @@ class Marker:
         if has_identity or any(mark.replaces for mark in marks):
             return marks
         # A mark that is a single number does not name its run, so only a run without an identity believes it.
-        migrated = from_numbers(partial(numbers, replicas), self._hello.run_id, generation, time.time())
+        migrated = marks_from_numbers(
+            partial(progress_in, replicas), self._hello.run_id, generation, time.time()
+        )
         earlier = [Mark(**each) for each in migrated]
         marked = {mark.island for mark in marks}
         return [m for m in earlier if m.island not in marked and not (m.ended and self.origin)] + marks
@@ -146,7 +154,7 @@ class Marker:
     def of_own_run(self) -> list[Mark]:
         """Return the marks of the island's run, or none if they cannot be read."""
         with suppress(Resumable):
-            return marks_of_run(self.read(self._generation), self.origin.began if self.origin else 0)
+            return marks_of_origin(self.read(self._generation), self.origin.began if self.origin else 0)
         return []
 
     @property
@@ -166,7 +174,7 @@ class Marker:
         """Return whether the island's run has been started again under its name."""
         with suppress(Resumable):  # marks that cannot be read show nothing
             replaces = max((mark.replaces for mark in self.read(self._generation)), default=0)
-            return is_replaced((self.origin or EARLIEST).began, self._generation, replaces)
+            return is_replaced((self.origin or EARLIEST_ORIGIN).began, self._generation, replaces)
         return False
 
     def shows_rollback(self) -> bool:
@@ -248,7 +256,7 @@ class Marker:
             self._send(replace(self._describe(self._since), has_left=True, left_for=left_for))
 
     def _describe(self, since: float = 0.0, ended: float = 0.0) -> Mark:
-        origin = self.origin or UNKNOWN
+        origin = self.origin or UNKNOWN_ORIGIN
         saved = self._primary.saved
         return Mark(
             island=self._hello.island,

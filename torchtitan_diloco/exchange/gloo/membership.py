@@ -24,17 +24,17 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import OtherRelease, Resumable, Unanswered, UserError
 from torchtitan_diloco.exchange.peer.messages import Epoch
-from torchtitan_diloco.net.marks import MARK_EVERY_S, mark_of, replica_ages
+from torchtitan_diloco.net.marks import MARK_EVERY_S, progress_mark, replica_ages
 from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
-from torchtitan_diloco.net.tokens import GUIDE, RunKey, matches
-from torchtitan_diloco.outer.history.lineage import EARLIEST, Origin, is_replaced
+from torchtitan_diloco.net.tokens import ACCESS_GUIDE, RunKey, is_same_proof
+from torchtitan_diloco.outer.history.lineage import EARLIEST_ORIGIN, Origin, is_replaced
 from torchtitan_diloco.outer.history.membership import RUNNING, SavedMembership
 from torchtitan_diloco.outer.history.rollback import standing, unpack
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
-from torchtitan_diloco.util.versions import import_failure
+from torchtitan_diloco.util.versions import torchft_import_failure
 
 if TYPE_CHECKING:
     from torchft.coordination import LighthouseClient, QuorumMember
@@ -184,7 +184,7 @@ def of_replaced_runs(peers: list[Peer], replaces: int = 0) -> list[Peer]:
     The run that repeats it is another peer's, or else one that ``replaces`` describes (see ``Origin``).
     """
     notes = {p.member: p.note for p in peers if p.note}
-    origins = {member: note.origin or EARLIEST for member, note in notes.items()}
+    origins = {member: note.origin or EARLIEST_ORIGIN for member, note in notes.items()}
     replaces = max([replaces, *(origin.replaces for origin in origins.values())])
     trained = [p for p in peers if p.member in notes and not notes[p.member].is_new]
     return [p for p in trained if is_replaced(origins[p.member].began, p.generation, replaces)]
@@ -301,7 +301,7 @@ class Membership:
         try:
             from torchft.coordination import LighthouseClient
         except ImportError as error:
-            raise import_failure("transport.kind = gloo", error) from error
+            raise torchft_import_failure("transport.kind = gloo", error) from error
         self._client_class = LighthouseClient
         self.address = address
         self._me = me
@@ -455,7 +455,7 @@ class Membership:
 
     def _mark(self, client: "LighthouseClient") -> None:
         me = self._me
-        client.heartbeat(mark_of(me.run_id, me.island, me.slot), timeout=timedelta(seconds=CONNECT_S))
+        client.heartbeat(progress_mark(me.run_id, me.island, me.slot), timeout=timedelta(seconds=CONNECT_S))
         self._marked = me.slot
         self._next_mark = time.monotonic() + MARK_EVERY_S
 
@@ -507,7 +507,7 @@ class Membership:
                 continue
             present = [each for each in map(_introduction_of, quorum.participants) if each]
             readable = [each for each in present if each.protocol == PROTOCOL]
-            proven = [each for each in readable if matches(each.proof, _proof_of(each.peer, self.key))]
+            proven = [each for each in readable if is_same_proof(each.proof, _proof_of(each.peer, self.key))]
             peers = _peers_in(proven)
             # The id grows by one with each change of the participants.
             has_missed_quorum = int(quorum.quorum_id) > self._quorum[0] + 1
@@ -547,7 +547,7 @@ class Membership:
         present = [p for p in unproven if p.run_id == self._me.run_id and p.phase not in GONE]
         for island in sorted({p.island for p in present} - {p.island for p in self.other_tokens}):
             logger.warning(
-                "ignoring an island %d at this Lighthouse, which has another token (%s)", island, GUIDE
+                "ignoring an island %d at this Lighthouse, which has another token (%s)", island, ACCESS_GUIDE
             )
         self.other_tokens = present
 
@@ -572,7 +572,7 @@ class Membership:
         self._on_change(view)
 
 
-def replica_name(island: int, key: RunKey) -> str:
+def sync_replica_name(island: int, key: RunKey) -> str:
     """Return the id of an island's Manager in a `sync` run, to which TorchFT appends a UUID."""
     return f"island_{island}:sync-{key.tag}"
 

@@ -16,7 +16,7 @@ from torchtitan_diloco.util.files import write_whole
 logger = logging.getLogger(__name__)
 
 FORMAT = 1  # of the membership file
-MOST_LOSSES = 3  # overtakings in a row that have not won, after which an island tries no more
+MAX_LOST_OVERTAKINGS = 3  # overtakings in a row that have not won, after which an island tries no more
 
 
 class _Stored(msgspec.Struct):
@@ -138,10 +138,10 @@ class Overtakings:
 
     def why_stopped(self) -> str:
         """Explain why the island no longer overtakes from behind, or return ""."""
-        if len(self._read()) < MOST_LOSSES:
+        if len(self._read()) < MAX_LOST_OVERTAKINGS:
             return ""
         return (
-            f"this island has stopped overtaking, because its last {MOST_LOSSES} attempts have not won; delete "
+            f"this island has stopped overtaking, because its last {MAX_LOST_OVERTAKINGS} attempts have not won; delete "
             f"{self._path} to let it try again"
         )
 

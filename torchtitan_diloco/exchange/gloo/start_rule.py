@@ -23,12 +23,12 @@ from torchtitan_diloco.net.mark_status import (
     holders_in,
     islands_without_data,
     latest_marks,
-    marks_of_run,
+    marks_of_origin,
     standing_end,
 )
 from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.outer.history.lineage import AWAITED, RANDOM, Origin
-from torchtitan_diloco.outer.history.membership import SavedMembership, awaited, may_bootstrap
+from torchtitan_diloco.outer.history.membership import SavedMembership, describe_bootstrap, may_bootstrap
 from torchtitan_diloco.outer.history.rollback import Rollback, since, unpack
 
 GUIDE = "docs/guides/lighthouse.md#go-on-without-a-site"
@@ -162,7 +162,7 @@ def decide(facts: Facts) -> Decision:
     if facts.marks is None:
         return UNREAD
     # A waiting island may not have marked yet that it has come without a model.
-    marks = marks_of_run(facts.marks, facts.origin.began)
+    marks = marks_of_origin(facts.marks, facts.origin.began)
     marks += [Mark(each.island) for each in facts.waiting if each.is_new]
     end = standing_end(marks)
     if end and since(facts.missed, end.generation):
@@ -266,7 +266,7 @@ def _begin(facts: Facts, marks: Sequence[Mark]) -> Decision:
     if facts.founder is not None and facts.me.is_new:
         goal = f"island {facts.founder} (lighthouse.first_island), or any island that is training"
         return Decision(Action.WAIT, goal)
-    goal = awaited(facts.found, facts.num_islands, facts.patience_s)
+    goal = describe_bootstrap(facts.found, facts.num_islands, facts.patience_s)
     remedy = f"if the others are lost for good, see {GUIDE} on creating {facts.override}"
     return _wait(facts, goal, remedy)
 
@@ -342,7 +342,7 @@ def _wait_for_members(facts: Facts, end: Mark | None, rivals: Sequence[int] = ()
     else:
         goal = f"{names}, which may have trained on without this island"
     if set(facts.awaited or rivals) & islands_without_data(
-        marks_of_run(facts.marks or (), facts.origin.began)
+        marks_of_origin(facts.marks or (), facts.origin.began)
     ):
         goal += "; submit a site whose data has ended once more, and it hands the model over"
     remedy = f"keep both sites' jobs queued; if that site is lost for good, see {GUIDE} on creating {facts.override}"

@@ -18,7 +18,7 @@ from torchtitan_diloco.net.mark_status import (
     budgets_at,
     holders_in,
     latest_marks,
-    marks_of_run,
+    marks_of_origin,
     override_since,
     requests_at,
     rollbacks_in,
@@ -26,7 +26,7 @@ from torchtitan_diloco.net.mark_status import (
 )
 from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.outer.history.lineage import (
-    UNKNOWN,
+    UNKNOWN_ORIGIN,
     Fork,
     Takeover,
     fork_at_takeover,
@@ -34,7 +34,7 @@ from torchtitan_diloco.outer.history.lineage import (
     tokens_of,
     turn_of,
 )
-from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, founder_of
+from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, choose_initial_member
 from torchtitan_diloco.outer.history.rollback import Rollback, repeated, since, united
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.samples.leases import run_positions
@@ -131,7 +131,7 @@ class Starter:
         self._config = config
         # A damaged file shows that a run has begun. Beside it, or beside a founder, a weaker rule could start a second model.
         is_damaged = primary.file.is_damaged
-        founder = None if hello.together else founder_of(config.first_island, hello.weights_at)
+        founder = None if hello.together else choose_initial_member(config.first_island, hello.weights_at)
         self.found = "wait_all" if founder is not None or is_damaged else hello.found
         self._founder = None if is_damaged else founder
         self._marks: list[Mark] | None = None
@@ -177,12 +177,12 @@ class Starter:
         self._marker.require_own_place(self._marks_of(state))
 
     def _marks_of(self, state: OuterState) -> list[Mark]:
-        return marks_of_run(self._marks or (), (state.origin or UNKNOWN).began)
+        return marks_of_origin(self._marks or (), (state.origin or UNKNOWN_ORIGIN).began)
 
     def carry_amendments(self, state: OuterState) -> None:
         """Request the amendments that the marks show and ``state`` lacks. Call once the island holds the run's state."""
         # The marks may have been read before the run was repeated.
-        replaces = (state.origin or UNKNOWN).replaces
+        replaces = (state.origin or UNKNOWN_ORIGIN).replaces
         marks = [m for m in self._marks_of(state) if not is_replaced(m.began or 1, m.generation, replaces)]
         requests = requests_at(marks, state.generation, state.rollbacks)
         budgets = budgets_at(marks, state.generation)
@@ -222,7 +222,7 @@ class Starter:
             others = [each._replace(reach=0) for each in others]
         facts = Facts(
             me=me,
-            origin=state.origin or UNKNOWN,
+            origin=state.origin or UNKNOWN_ORIGIN,
             length=(clock.budget.tokens if clock.budget else clock.steps) if clock else ENDLESS,
             others=others,
             is_running=any(p.phase in RUNNING for p in peers),
@@ -271,7 +271,7 @@ class Starter:
             self._primary.take_over(max((mark.term for mark in self._marks or ()), default=0))
         if action is Action.FOUND:
             self.name_run(state)
-            if (state.origin or UNKNOWN).replaces:
+            if (state.origin or UNKNOWN_ORIGIN).replaces:
                 self._marker.mark_repetition(state)
         elif action is not Action.RESTART:
             versions = tuple(fragment.version for fragment in state.states)

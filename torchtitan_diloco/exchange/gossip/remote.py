@@ -31,7 +31,7 @@ from torchtitan_diloco.net.http.client import (
     ISLAND,
     KEPT_S,
     PROOF,
-    ROUTE,
+    PROOF_ROUTE,
     direct_client,
     token_remedy,
 )
@@ -39,8 +39,8 @@ from torchtitan_diloco.net.http.server import http_server, problem, rejection
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Problem
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, Handler, InboxRoutes, key_of
-from torchtitan_diloco.net.marks import RESET, read_marks
-from torchtitan_diloco.net.tokens import RunKey, matches
+from torchtitan_diloco.net.marks import RESET_PROGRESS, read_progress
+from torchtitan_diloco.net.tokens import RunKey, is_same_proof
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.util.network import advertised, bind, url_of
@@ -162,7 +162,7 @@ class DirectMailbox(HttpMailbox):
     from the peers' own heartbeats, so islands keep mixing while the Lighthouse is down, but none can join.
     """
 
-    reset = RESET
+    reset = RESET_PROGRESS
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig,
@@ -230,7 +230,7 @@ class DirectMailbox(HttpMailbox):
         self._members.marks_progress = True
 
     def last_turns(self) -> dict[int, int]:
-        return read_marks(self._members.address, self._run_id)
+        return read_progress(self._members.address, self._run_id)
 
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
         return take(self._inbox, Address(peer, self.status.member, turn, topic), wait_s)
@@ -271,8 +271,8 @@ class DirectMailbox(HttpMailbox):
         """Have the server at a peer's address prove that it is that peer. Raises Unreachable."""
         challenge = secrets.token_hex(16)
         timeout_s = self.lighthouse.heartbeat_timeout_s
-        response = self._send(peer, "GET", ROUTE, headers={CHALLENGE: challenge}, timeout=timeout_s)
-        if not matches(response.headers.get(PROOF), self._members.key.answer(challenge, peer.member)):
+        response = self._send(peer, "GET", PROOF_ROUTE, headers={CHALLENGE: challenge}, timeout=timeout_s)
+        if not is_same_proof(response.headers.get(PROOF), self._members.key.answer(challenge, peer.member)):
             raise Unreachable(f"{peer.url} does not hold the run's token")
         self._proven.add(peer.member)
 
@@ -296,7 +296,7 @@ def _app_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> Starlette:
         return Response(headers={PROOF: key.answer(request.headers.get(CHALLENGE, ""), me)})
 
     async def answer(handler: Handler, request: Request) -> Response:
-        if not matches(request.headers.get(TICKET), ticket):
+        if not is_same_proof(request.headers.get(TICKET), ticket):
             return problem("this island admits only the islands of its run", "forbidden", 403)
         try:
             return await handler(request)
@@ -310,7 +310,7 @@ def _app_of(inbox: Inbox, key: RunKey, run_id: str, me: Member) -> Starlette:
         for method, path, handler in InboxRoutes(inbox, lists_all=False).routes()
         if method != "GET"  # the only reader is in this process
     ]
-    return Starlette(routes=[*routes, Route(ROUTE, partial(answer, prove))])
+    return Starlette(routes=[*routes, Route(PROOF_ROUTE, partial(answer, prove))])
 
 
 class _RawLink(HubLink):

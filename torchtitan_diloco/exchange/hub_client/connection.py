@@ -31,7 +31,7 @@ REVOKED_ADVICE = (
     "operator restore the token, or put a new one in the file"
 )
 
-GOODBYE_S = 3.0  # for the hub to answer the leave notification
+LEAVE_TIMEOUT_S = 3.0  # for the hub to answer the leave notification
 
 
 class RetryPolicy:
@@ -270,7 +270,7 @@ class WithdrawalTimeout:
 
 
 def notify_leave(send: Callable[[], object], to: str) -> None:
-    """Send the leave notification, waiting at most ``GOODBYE_S``. The hub detects the departure even without it."""
+    """Send the leave notification, waiting at most ``LEAVE_TIMEOUT_S``. The hub detects the departure even without it."""
 
     def run() -> None:
         try:
@@ -280,6 +280,6 @@ def notify_leave(send: Callable[[], object], to: str) -> None:
             logger.debug("no goodbye: %s", error)
 
     thread = start_thread("hub-goodbye", run, on_failure=report_only)
-    thread.join(GOODBYE_S)
+    thread.join(LEAVE_TIMEOUT_S)
     if thread.is_alive():
-        logger.warning("leave notification timed out: waited %g s for %s", GOODBYE_S, to)
+        logger.warning("leave notification timed out: waited %g s for %s", LEAVE_TIMEOUT_S, to)

@@ -39,7 +39,7 @@ from torchtitan_diloco.util.runtime import report_only, start_thread, threading,
 
 logger = logging.getLogger(__name__)
 
-MEASURED = 3
+TIMED_RESULTS = 3
 """Results that are timed before the log is compared with the state. The first may compile the outer step."""
 LEAST_SAVING_S = 60.0
 """The state must save this much time, because only the log tells the island's events and ledger of every slot."""
@@ -99,7 +99,7 @@ class LogReader:
         The hub has compared the bytes. But each result also takes an outer step, which can outlast its download.
         """
         may_skip = self.may_skip and not self._has_taken_state
-        if not may_skip or self._timed < MEASURED or len(entries) <= len(state.states):
+        if not may_skip or self._timed < TIMED_RESULTS or len(entries) <= len(state.states):
             return False
         log_bytes = sum(int(entry["record"].get("nbytes", 0)) for entry in entries)
         log_s = log_bytes * (self._download.seconds + self._outer_step.seconds)

@@ -12,7 +12,7 @@ from typing import Any, Literal, cast
 import torch
 
 from torchtitan_diloco.exchange.transport import Merge, Outcome
-from torchtitan_diloco.outer.merge.merger import FEW, Division, owners
+from torchtitan_diloco.outer.merge.merger import MAX_UNSLICED_ISLANDS, Division, slice_owners
 from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet
 from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
@@ -231,7 +231,7 @@ def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
     size = offer.payload.nbytes
     sends = [offer.payload] * len(members)
     if sizes:
-        division = Division(owners(members, len(sizes)), sizes)
+        division = Division(slice_owners(members, len(sizes)), sizes)
         stage = "slices"
         offer.division = Division(division.owners, result_sizes)
         size = division.nbytes(island)
@@ -257,7 +257,7 @@ def _slice_sizes(
     if getattr(merge, "needs_owners", False):
         return merger.sizes(fragment, slot), merger.result_sizes(fragment, slot)
     # Each of M islands sends M - 1 payloads in an all-gather, but only 2 (M - 1) / M through owners.
-    sizes = merge.sizes(fragment) if members > FEW else ()
+    sizes = merge.sizes(fragment) if members > MAX_UNSLICED_ISLANDS else ()
     if len(sizes) <= 1:
         return (), ()
     result_sizes = merger.result_sizes(fragment, slot) if hasattr(merge, "result_sizes") else sizes

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.store import Store
-from torchtitan_diloco.net.hub_commands import CHOICES, Entry, require_method
+from torchtitan_diloco.net.hub_commands import AMEND_CHOICES, AmendmentEntry, require_amendable_method
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, WEIGHTS, Amendment, Changes
-from torchtitan_diloco.outer.history.in_effect import changes_of, describe
+from torchtitan_diloco.outer.history.in_effect import changes_of, describe_request
 from torchtitan_diloco.outer.slots import SlotClock
 
 MOST_PENDING = 100
@@ -39,7 +39,7 @@ class AmendmentQueue:
     def __bool__(self) -> bool:
         return bool(self._entries)
 
-    def pending(self, agreed: Sequence[Amendment]) -> list[Entry]:
+    def pending(self, agreed: Sequence[Amendment]) -> list[AmendmentEntry]:
         adopted = {each.id for each in agreed}
         return [each for each in self._entries if each.status == "pending" and each.id not in adopted]
 
@@ -48,10 +48,12 @@ class AmendmentQueue:
         scaling = [each for each in self.pending(agreed) if LR_SCALE in each.changes]
         return {each.id: each.changes[LR_SCALE] for each in scaling[-1:]}
 
-    def listing(self, agreed: Sequence[Amendment]) -> list[Entry]:
+    def listing(self, agreed: Sequence[Amendment]) -> list[AmendmentEntry]:
         """Return all requests, and the adopted ones of the sites."""
         adopted = [
-            Entry(each.id, {key: pair[1] for key, pair in each.changes.items()}, "adopted", each.slot)
+            AmendmentEntry(
+                each.id, {key: pair[1] for key, pair in each.changes.items()}, "adopted", each.slot
+            )
             for each in agreed
             if not is_automatic(each)
         ]
@@ -59,7 +61,7 @@ class AmendmentQueue:
         by_id = {each.id: each for each in (*self._entries, *adopted)}
         return sorted(by_id.values(), key=lambda entry: entry.id)
 
-    def add(self, entry: Entry, agreed: Sequence[Amendment]) -> Entry:
+    def add(self, entry: AmendmentEntry, agreed: Sequence[Amendment]) -> AmendmentEntry:
         """Store a request. Raises ValueError if too many are pending."""
         if len(pending := self.pending(agreed)) >= MOST_PENDING:
             raise ValueError(
@@ -77,7 +79,7 @@ class AmendmentQueue:
             if entry.id in ids and entry.status == "pending":
                 self._entries[i] = replace(entry, status="dropped", reason=reason)
                 self._store.save_requests(self._entries)
-                self.notify(f"the amendment {describe(entry.changes)} is dropped: {reason}")
+                self.notify(f"the amendment {describe_request(entry.changes)} is dropped: {reason}")
 
     def notify(self, text: str) -> None:
         """Add to ``notice``, unless it has that text."""
@@ -103,7 +105,7 @@ def require_values(request: Mapping[str, Any]) -> None:
         raise ValueError("the request changes nothing")
     for key, value in request.items():
         if key not in AMENDABLE:
-            raise ValueError(f"{key[:100]} cannot be changed in a live run; {CHOICES}")
+            raise ValueError(f"{key[:100]} cannot be changed in a live run; {AMEND_CHOICES}")
         if key == WEIGHTS:
             is_valid = isinstance(value, list) and AMENDABLE[key](dict(enumerate(value))) and any(value)
         else:
@@ -121,7 +123,7 @@ def fitted(
     ``holds`` has each participant's shards by source, in the order of its configuration. Without any, weights pass.
     """
     try:
-        require_method(spec.settings["semi_sync.method"], request)
+        require_amendable_method(spec.settings["semi_sync.method"], request)
     except UserError as error:
         raise ValueError(str(error)) from None
     orders = {tuple(each) for each in holds if each is not None}

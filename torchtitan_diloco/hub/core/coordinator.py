@@ -24,7 +24,7 @@ from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog, outweighs
 from torchtitan_diloco.hub.storage.store import DiskPolicy, NoStore, Store
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_commands import Entry, run_is_done
+from torchtitan_diloco.net.hub_commands import AmendmentEntry, run_is_done
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord, key_of_state
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -311,7 +311,7 @@ class Hub:
 
     # ---- amendments ------------------------------------------------------------------------------------------------
 
-    def request_amendment(self, entry: Entry) -> Entry:
+    def request_amendment(self, entry: AmendmentEntry) -> AmendmentEntry:
         """Queue an operator's request for the next slot, which checks it again. Raises RequestError."""
         run = self.run
         try:

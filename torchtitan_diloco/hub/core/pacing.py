@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from torchtitan_diloco.hub.core.membership import Direction, MemberEntry, Phase
 from torchtitan_diloco.hub.core.policy import HubContext
 from torchtitan_diloco.net.hub_messages import SlotRecord
-from torchtitan_diloco.outer.slots import GAIN, longest_gap
+from torchtitan_diloco.outer.slots import CATCH_UP_RATIO, longest_gap
 
 logger = logging.getLogger(__name__)
 
@@ -90,7 +90,8 @@ class Pacing:
         return [
             entry
             for entry in (*followers, *membership.alive(Phase.JOINING))
-            if entry.slot <= result.slot and entry.flows["download"].since_slot < GAIN * result.nbytes
+            if entry.slot <= result.slot
+            and entry.flows["download"].since_slot < CATCH_UP_RATIO * result.nbytes
         ]
 
     def wait_until(self, direction: Direction, slot: int, late: list[MemberEntry]) -> float:

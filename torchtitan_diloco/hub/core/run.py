@@ -11,10 +11,16 @@ from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.recovery import apply_commit, replay_log
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
-from torchtitan_diloco.hub.storage.store import DiskPolicy, Holder, Offloader, Snapshot, Store, StoredState
+from torchtitan_diloco.hub.storage.store import (
+    DiskPolicy,
+    Offloader,
+    Snapshot,
+    Store,
+    StoredState,
+    TensorHolder,
+)
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord, state_key
-from torchtitan_diloco.outer import spec as model_outputs
 from torchtitan_diloco.outer.budget import highest_budget
 from torchtitan_diloco.outer.history.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.history.lineage import have_diverged
@@ -22,7 +28,13 @@ from torchtitan_diloco.outer.history.rollback import is_undone
 from torchtitan_diloco.outer.outcome import NOT_FINITE, Cause, Receipt, Receipts
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
-from torchtitan_diloco.outer.spec import RunDefaults, as_settings, identity_in
+from torchtitan_diloco.outer.spec import (
+    MODEL_OUTPUTS,
+    RunDefaults,
+    are_comparable,
+    identity_in,
+    identity_settings,
+)
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 from torchtitan_diloco.store.milestones import step_at
 
@@ -216,11 +228,11 @@ class HubRun:
         """Take the model's identity and outputs from a joining island if the run has none, as after an upgrade."""
         assert self.spec is not None
         if (identity := identity_in(spec.settings)) and not identity_in(self.spec.settings):
-            self.spec = replace(self.spec, settings={**self.spec.settings, **as_settings(identity)})
-        outputs = spec.settings.get(model_outputs.SETTING)
-        known = self.spec.settings.get(model_outputs.SETTING)
-        if outputs and not model_outputs.are_comparable(outputs, known):
-            self.spec = replace(self.spec, settings={**self.spec.settings, model_outputs.SETTING: outputs})
+            self.spec = replace(self.spec, settings={**self.spec.settings, **identity_settings(identity)})
+        outputs = spec.settings.get(MODEL_OUTPUTS)
+        known = self.spec.settings.get(MODEL_OUTPUTS)
+        if outputs and not are_comparable(outputs, known):
+            self.spec = replace(self.spec, settings={**self.spec.settings, MODEL_OUTPUTS: outputs})
 
     def adopt(self, state: OuterState) -> None:
         """Continue from an uploaded or rolled-back state. Requests for the open slots then return "behind"."""
@@ -394,7 +406,7 @@ class HubRun:
     def _stored_records(self) -> list[SlotRecord]:
         return [record for _, record in sorted((self.receipts.records() | self.records).items())]
 
-    def make_room(self, transfers: Sequence[Holder]) -> bool:
+    def make_room(self, transfers: Sequence[TensorHolder]) -> bool:
         """Return whether the write backlog allows another merge. If not, start moving state ``transfers`` to disk.
 
         The backlog consists of the tensors outside the current state that a save, the log or a transfer keeps in memory.

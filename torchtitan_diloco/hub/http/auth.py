@@ -18,7 +18,7 @@ from starlette.routing import Route
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.errors import Busy, RequestError
-from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, ROUTE, client_proof, server_proof
+from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, PROOF_ROUTE, client_proof, server_proof
 from torchtitan_diloco.net.http.server import peer_of, rejection
 from torchtitan_diloco.net.http.tls import server_context
 from torchtitan_diloco.net.tokens import (
@@ -27,7 +27,7 @@ from torchtitan_diloco.net.tokens import (
     READER,
     account_digests,
     digest,
-    matches,
+    is_same_proof,
     proof_of,
     read_tokens,
 )
@@ -78,7 +78,7 @@ class Access:
     def answer(self, challenge: str, proof: str, peer: str) -> str:
         """Prove to a client that this server holds its token; see ``net.http.client``. Raises as ``check`` does."""
         for key in (self._tokens or account_digests()).values():
-            if matches(proof, client_proof(key, challenge)):
+            if is_same_proof(proof, client_proof(key, challenge)):
                 return server_proof(key, challenge)
         self._count(_network(peer))
         raise RequestError("forbidden", "the hub does not know this token")
@@ -112,7 +112,7 @@ class Access:
         if self._tokens is None or (self.has_account_token and not proof):
             return True
         key = self._tokens.get(island_name(island)) or self._tokens.get(OWNER)
-        return key is not None and matches(proof, proof_of(key, data))
+        return key is not None and is_same_proof(proof, proof_of(key, data))
 
     def _count(self, source: str) -> None:
         """Count a wrong token. Raises Busy above the limit."""
@@ -165,7 +165,7 @@ def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = d
         response.headers.update(headers())
         return response
 
-    return Route(ROUTE, answer)
+    return Route(PROOF_ROUTE, answer)
 
 
 class WatchedFiles(Generic[T]):

@@ -18,8 +18,8 @@ from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.http.server import peer_of
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.dashboard import dashboard
-from torchtitan_diloco.observe.views.status import CONTENT_TYPE, metrics_of
-from torchtitan_diloco.observe.views.tables import render
+from torchtitan_diloco.observe.views.status import METRICS_CONTENT_TYPE, metrics_of
+from torchtitan_diloco.observe.views.tables import render_page
 
 HEADERS = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 CHALLENGE = {"www-authenticate": 'Basic realm="Enter the reader token as the password"'}
@@ -48,13 +48,13 @@ def dashboard_routes(
         return Response(body, headers=HEADERS, media_type=media_type)
 
     return [
-        Route("/", partial(respond, lambda run: render(dashboard(run), refresh_s), "text/html")),
+        Route("/", partial(respond, lambda run: render_page(dashboard(run), refresh_s), "text/html")),
         Route(
             "/dashboard.json",
             partial(respond, lambda run: msgspec.json.encode(dashboard(run)), "application/json"),
         ),
         Route("/reports", partial(respond, msgspec.json.encode, "application/json")),
-        Route("/metrics", partial(respond, metrics_of, CONTENT_TYPE)),
+        Route("/metrics", partial(respond, metrics_of, METRICS_CONTENT_TYPE)),
     ]
 
 

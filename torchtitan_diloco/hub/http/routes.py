@@ -28,7 +28,7 @@ from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, SPOOL, Access, challenge_route
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.net.errors import Busy, Kind, RequestError, message, whole
+from torchtitan_diloco.net.errors import Busy, Kind, RequestError, parse_message, parse_natural
 from torchtitan_diloco.net.http.body import body_of, chunk_of, query, shared_json, take_chunk
 from torchtitan_diloco.net.http.client import EPOCH, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.http.server import peer_of, problem, rejection
@@ -171,7 +171,7 @@ class Service:
         peer = peer_of(request)
         try:
             if who is ISLANDS and handler != self._terms and self._is_from_release_without_token(request):
-                self.require_protocol(whole(headers.get(ISLAND, ""), f"the header {ISLAND}"), {})
+                self.require_protocol(parse_natural(headers.get(ISLAND, ""), f"the header {ISLAND}"), {})
             self.access.check(who, headers.get(ISLAND), headers.get("authorization"), peer)
             if who is ISLANDS and headers.get(RUN) != as_header(self._run_id):
                 raise RequestError("other_run", f"this hub serves run {self._run_id}")
@@ -216,7 +216,7 @@ class Service:
 
     async def _parse(self, request: Request, parse: Callable[[dict[str, Any]], T], what: str) -> T:
         """Read and check the request's JSON body. Raises RequestError."""
-        data = message(await body_of(request, MESSAGE_LIMIT))
+        data = parse_message(await body_of(request, MESSAGE_LIMIT))
         try:
             return parse(data)
         except (MissingPlugin, OtherRelease) as error:
@@ -534,12 +534,12 @@ def member_of(request: Request) -> Member:
     incarnation = request.headers.get(INCARNATION, "")
     if not 0 < len(incarnation) < 200:
         raise RequestError("malformed", f"the headers {ISLAND} and {INCARNATION} are required")
-    return Member(whole(island, f"the header {ISLAND}"), incarnation)
+    return Member(parse_natural(island, f"the header {ISLAND}"), incarnation)
 
 
 def _slot_of(request: Request) -> int:
     """Parse the slot number from the path. Raises RequestError."""
-    return whole(request.path_params["slot"], "the slot")
+    return parse_natural(request.path_params["slot"], "the slot")
 
 
 def status_of(hub: Hub) -> dict[str, Any]:

@@ -43,7 +43,7 @@ from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage.island_records import IncarnationLog, WriteQueue
 from torchtitan_diloco.hub.storage.journal import JournalIndex, checked, with_checksum
 from torchtitan_diloco.hub.storage.tensor_files import RESIDUAL, HubMilestones, TensorFiles, fragment_of
-from torchtitan_diloco.net.hub_commands import Entry
+from torchtitan_diloco.net.hub_commands import AmendmentEntry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
@@ -151,11 +151,11 @@ class Store(ABC):
         """Describe what is currently not saved, by kind."""
         return {}
 
-    def load_requests(self) -> list[Entry]:
+    def load_requests(self) -> list[AmendmentEntry]:
         """Return the operator's amendments. Raises UserError."""
         return []
 
-    def save_requests(self, entries: Sequence[Entry]) -> None:  # noqa: B027 - optional
+    def save_requests(self, entries: Sequence[AmendmentEntry]) -> None:  # noqa: B027 - optional
         """Replace the operator's amendments, through ``writes``. Raises Fenced, or UserError if the write fails."""
 
     @abstractmethod
@@ -255,10 +255,10 @@ class FileStore(Store):
             who = found.decode(errors="replace").partition(" ")[0]
             raise Fenced(f"another hub, epoch {who}, was started on {self._folder}")
 
-    def load_requests(self) -> list[Entry]:
+    def load_requests(self) -> list[AmendmentEntry]:
         path = HubPaths(self._folder).amendments
         try:
-            return msgspec.json.decode(path.read_bytes(), type=list[Entry])
+            return msgspec.json.decode(path.read_bytes(), type=list[AmendmentEntry])
         except FileNotFoundError:
             return []
         except (OSError, ValueError) as error:
@@ -266,7 +266,7 @@ class FileStore(Store):
                 f"{path} cannot be used: {error}; remove it, and repeat any pending `amend`"
             ) from None
 
-    def save_requests(self, entries: Sequence[Entry]) -> None:
+    def save_requests(self, entries: Sequence[AmendmentEntry]) -> None:
         content = msgspec.json.encode(entries)
 
         def write() -> None:
@@ -555,7 +555,7 @@ def report_failed_write(error: BaseException) -> None:
         report_only(error)
 
 
-class Holder(Protocol):
+class TensorHolder(Protocol):
     data: torch.Tensor
 
 
@@ -568,19 +568,19 @@ class Offloader:
     def __init__(self, offload: Callable[[torch.Tensor], torch.Tensor]) -> None:
         self._offload = offload
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="offload")
-        self._started: weakref.WeakKeyDictionary[Holder, Future[None]] = weakref.WeakKeyDictionary()
+        self._started: weakref.WeakKeyDictionary[TensorHolder, Future[None]] = weakref.WeakKeyDictionary()
 
-    def start(self, holder: Holder) -> None:
+    def start(self, holder: TensorHolder) -> None:
         """Idempotent."""
         if holder not in self._started:
             moved = self._thread.submit(self._move, weakref.ref(holder))
             self._started[holder] = follow("offload", moved, on_failure=report_failed_write)
 
-    def is_done(self, holder: Holder) -> bool:
+    def is_done(self, holder: TensorHolder) -> bool:
         """Whether the attempt has ended. After a failure the tensor stays in memory."""
         return holder in self._started and self._started[holder].done()
 
-    def _move(self, reference: Callable[[], Holder | None]) -> None:
+    def _move(self, reference: Callable[[], TensorHolder | None]) -> None:
         if (holder := reference()) is not None:
             try:
                 holder.data = self._offload(holder.data)

@@ -19,7 +19,7 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import tensor_files
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.history.lineage import first_step
-from torchtitan_diloco.outer.spec import FINGERPRINT, Identity, changed, identity_in
+from torchtitan_diloco.outer.spec import FINGERPRINT, Identity, identity_differences, identity_in
 from torchtitan_diloco.outer.tensor_files import mapped_copy
 from torchtitan_diloco.store.commit_marker import hashed
 from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, MILESTONES, HubPaths, step_name
@@ -141,7 +141,7 @@ class HubMilestones:
                 self.record = ModelRecord.read(newest.path, newest.files, "hub.dir")
 
     def needs_record(self, identity: Identity) -> bool:
-        return self.record is None or bool(changed(self.record.identity, identity))
+        return self.record is None or bool(identity_differences(self.record.identity, identity))
 
     def crosses(self, step: int) -> bool:
         """Note the run's progress, and return whether it has entered another interval or gone back. Does no I/O."""

@@ -28,7 +28,7 @@ from torchtitan_diloco.hub.http.auth import ISLANDS, Access
 from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, STATUS, member_of, serve_chunk
 from torchtitan_diloco.hub.storage.result_log import ResultFiles
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
-from torchtitan_diloco.net.errors import RequestError, decoded, message
+from torchtitan_diloco.net.errors import RequestError, decoded, parse_message
 from torchtitan_diloco.net.http.body import body_of, take_chunk
 from torchtitan_diloco.net.http.client import EPOCH, ISLAND, RUN, as_header
 from torchtitan_diloco.net.http.server import peer_of, problem, rejection
@@ -239,7 +239,7 @@ class WorkerService:
 
     async def _sync(self, request: Request) -> Response:
         """Register the open ``uploads``, report their progress, and free the keys in ``drop``."""
-        data, held = message(await body_of(request, MESSAGE_LIMIT)), self._held
+        data, held = parse_message(await body_of(request, MESSAGE_LIMIT)), self._held
         progress: dict[str, dict[str, Any]] = {}
         if data["serial"] < held.serial:  # a late duplicate, whose uploads may already be freed
             return JSONResponse({"uploads": {}, "read": [], "lost": []})
@@ -263,7 +263,7 @@ class WorkerService:
 
     async def _do(self, request: Request) -> Response:
         """Run a slow operation. A repeated request with the same id waits for the same task."""
-        data, held = message(await body_of(request, MESSAGE_LIMIT)), self._held
+        data, held = parse_message(await body_of(request, MESSAGE_LIMIT)), self._held
         work = held.work.get(data["work"])
         if work is None:
             work = held.work[data["work"]] = asyncio.create_task(self._work(held, data))

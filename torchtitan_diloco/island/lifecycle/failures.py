@@ -26,7 +26,7 @@ from torchtitan_diloco.util.runtime import (
 NOT_FINITE = re.compile(r"Loss is not finite .* at step (\d+)")
 """TorchTitan 0.3.0, ``trainer.py``."""
 
-CHECK_S = 120.0
+DISK_CHECK_S = 120.0
 """Interval between two checks of the free disk space."""
 
 
@@ -131,7 +131,7 @@ class DiskWatch:
 
         def keep_checking() -> None:
             self.check()
-            while not over.wait(CHECK_S):
+            while not over.wait(DISK_CHECK_S):
                 self.check()
 
         if self._trace.folder is not None:

@@ -15,7 +15,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
-from torchtitan_diloco.net.errors import RequestError, whole
+from torchtitan_diloco.net.errors import RequestError, parse_natural
 from torchtitan_diloco.net.http.client import CHECKSUM
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.sharded import read_bytes
@@ -46,7 +46,7 @@ def body_threads(scope: Scope) -> BodyThreads | None:
 
 def length_of(request: Request, limit: int) -> int:
     """Return the declared body length without reading the body. Raises RequestError."""
-    length = whole(request.headers.get("content-length", ""), "the length of the body")
+    length = parse_natural(request.headers.get("content-length", ""), "the length of the body")
     if length > limit:
         raise RequestError("malformed", f"request body must be at most {limit} bytes, not {length}")
     return length
@@ -152,4 +152,4 @@ def _compressed(body: bytes) -> bytes:
 
 def query(request: Request, name: str) -> int:
     """Parse a query parameter as a natural number. Raises RequestError."""
-    return whole(request.query_params.get(name, ""), name)
+    return parse_natural(request.query_params.get(name, ""), name)

@@ -22,7 +22,7 @@ import httpcore
 import httpx
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.tokens import TokenFile, digest, how_to_copy, matches, proof_of
+from torchtitan_diloco.net.tokens import TokenFile, digest, how_to_copy, is_same_proof, proof_of
 from torchtitan_diloco.store.folder import island_name
 from torchtitan_diloco.util.network import bracketed, is_loopback, keep_alive
 
@@ -38,7 +38,7 @@ SENT = 64 << 10
 ROOM, FILLED = "diloco.room", "diloco.filled"
 """httpx extensions: a request's target buffer for the response body, and the response's flag that it was filled."""
 
-ROUTE = "/proof"
+PROOF_ROUTE = "/proof"
 CHALLENGE = "x-diloco-challenge"
 PROOF = "x-diloco-proof"
 
@@ -342,7 +342,7 @@ class HubAuth(httpx.Auth):
             response = yield _challenge(request, url, challenge, digest(token))
             if not response.is_success:
                 return
-            if not matches(response.headers.get(PROOF), server_proof(digest(token), challenge)):
+            if not is_same_proof(response.headers.get(PROOF), server_proof(digest(token), challenge)):
                 raise httpx.ProtocolError("the server does not hold the token, so it is not this run's hub")
             self._proven[url] = token
         request.headers["authorization"] = f"Bearer {token}"
@@ -376,4 +376,4 @@ def _challenge(request: httpx.Request, url: str, challenge: str, key: bytes) -> 
         name: request.extensions[name] for name in ("timeout", "trace") if name in request.extensions
     }
     headers = {CHALLENGE: challenge, PROOF: client_proof(key, challenge)}
-    return httpx.Request("GET", url + ROUTE, headers=headers, extensions=extensions)
+    return httpx.Request("GET", url + PROOF_ROUTE, headers=headers, extensions=extensions)

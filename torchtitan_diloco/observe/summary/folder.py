@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import TokenCounts, total
+from torchtitan_diloco.observe.figures import TokenCounts, total_counts
 from torchtitan_diloco.observe.reading import is_chain_stopped, read_chain
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder, outage_cause
 from torchtitan_diloco.observe.summary.island_log import IslandLog
@@ -206,7 +206,7 @@ class Received(msgspec.Struct):
 
     def aged(self, now: float) -> IslandReport:
         """Return the report as of ``now``, with the history of the earlier logs."""
-        summary = joined([*self.earlier, self.report.summary])
+        summary = joined_summary([*self.earlier, self.report.summary])
         return replace(self.report, summary=summary, quiet_s=self.report.quiet_s + max(0.0, now - self.at))
 
     def followed_by(self, at: float, report: IslandReport) -> "Received":
@@ -318,11 +318,11 @@ def earlier_logs(logs: Sequence[Summary], origin: float | None) -> list[Summary]
     """Return what to keep of an island's ``logs`` when the one that began at ``origin`` is its current one."""
     kept = [log for log in logs if log.origin not in (None, origin)]
     if len(kept) > MOST_LOGS:
-        return [joined(kept[:2]), *kept[2:]]
+        return [joined_summary(kept[:2]), *kept[2:]]
     return kept
 
 
-def joined(logs: Sequence[Summary]) -> Summary:
+def joined_summary(logs: Sequence[Summary]) -> Summary:
     """Return the last summary, with the counts, curves and faults of the earlier ones before its own.
 
     An island begins a new log, and thus a new summary, when it has lost its folder.
@@ -412,11 +412,11 @@ def _carried_account(past: Summary, now: Summary) -> TokenCounts | None:
     if now.account and inherited > past.account.trained / 2 and now.account.merged >= past.account.merged:
         return None
     # The unmerged work was in the lost checkpoints.
-    return total([past.account, TokenCounts(lost={"purge": past.account.pending})])
+    return total_counts([past.account, TokenCounts(lost={"purge": past.account.pending})])
 
 
 def _account_after(carried: TokenCounts | None, own: TokenCounts) -> TokenCounts:
-    return replace(total([carried, own]), sent=own.sent) if carried else own
+    return replace(total_counts([carried, own]), sent=own.sent) if carried else own
 
 
 def _totals_after(before: Totals, own: Totals) -> Totals:

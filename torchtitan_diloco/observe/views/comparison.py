@@ -8,7 +8,7 @@ from torchtitan_diloco.observe.summary.model import Fault, Run
 from torchtitan_diloco.observe.views.completion import node_table
 from torchtitan_diloco.observe.views.curves import Point, Progress, hub_zero, spikes
 from torchtitan_diloco.observe.views.dashboard import RunCharts
-from torchtitan_diloco.observe.views.losses import lacks_final_validation, source_table
+from torchtitan_diloco.observe.views.losses import held_out_source_table, lacks_final_validation
 from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import run_status, warnings_of
 from torchtitan_diloco.observe.views.tables import (
@@ -19,13 +19,13 @@ from torchtitan_diloco.observe.views.tables import (
     Table,
     axis,
     chart,
-    content,
     count,
-    line,
+    line_trace,
     loss,
+    page_content,
     percent,
     stems,
-    table,
+    table_panel,
     time_axis,
     to_csv,
 )
@@ -75,7 +75,7 @@ class Comparison:
         return Table("Summary", DECISION, [self._row(one) for one in self._runs], caption)
 
     def sources(self) -> Table:
-        return source_table([one.run for one in self._runs])
+        return held_out_source_table([one.run for one in self._runs])
 
     def node_hours(self) -> Table:
         rows = [{"run": one.run.name, **row} for one in self._runs for row in run_status(one.run)["islands"]]
@@ -135,19 +135,19 @@ class Comparison:
 
     def page(self, more: Sequence[Table] = ()) -> Json:
         timelines = [RunCharts(one.run).timeline(f"Timeline: {one.run.name}") for one in self._runs]
-        sources = [table(found) for found in (self.sources(), self.node_hours()) if found.rows]
+        sources = [table_panel(found) for found in (self.sources(), self.node_hours()) if found.rows]
         panels = [
-            table(self.decision()),
-            *map(table, more),
+            table_panel(self.decision()),
+            *map(table_panel, more),
             *sources,
             *self._charts("held-out"),
             *self._charts("training"),
         ]
         names = ", ".join(one.run.name for one in self._runs)
-        panels += [*timelines, table(self.faults())]
+        panels += [*timelines, table_panel(self.faults())]
         if (stops := self.stops()).rows:
-            panels.append(table(stops))
-        return content("Run report", names, list(self.warnings()), panels)
+            panels.append(table_panel(stops))
+        return page_content("Run report", names, list(self.warnings()), panels)
 
     def csv_files(self) -> dict[str, str]:
         """Return the CSV documents, by the suffix of their file names."""
@@ -216,7 +216,9 @@ class Comparison:
             lines = []
             for index, one in enumerate(self._runs):
                 xs = [getattr(point, key) / divisor for point in one.curves[metric]]
-                lines.append(line(one.run.name, index, _loss_by(xs, one.curves[metric], one.texts[metric])))
+                lines.append(
+                    line_trace(one.run.name, index, _loss_by(xs, one.curves[metric], one.texts[metric]))
+                )
                 if metric == "training":
                     lines.append(_spikes(one, index, xs))
             yield chart(

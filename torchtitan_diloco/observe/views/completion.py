@@ -125,7 +125,7 @@ def _merged_share(summary: Summary) -> float:
     return 1 - account.lost.get("overwrite", 0) / account.trained if account and account.trained else 1.0
 
 
-def progress_text(status: Row) -> str:
+def budget_text(status: Row) -> str:
     """Describe the progress towards the token budget, or return "" for a run without a budget."""
     if not status.get("budget_tokens"):
         return ""

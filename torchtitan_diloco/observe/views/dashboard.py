@@ -27,13 +27,13 @@ from torchtitan_diloco.observe.views.tables import (
     Mark,
     axis,
     chart,
-    columns,
-    content,
     label,
-    line,
+    line_trace,
+    page_content,
     stems,
-    table,
+    table_panel,
     time_axis,
+    trace_fields,
 )
 from torchtitan_diloco.util.units import duration
 
@@ -60,11 +60,13 @@ Points = Iterator[tuple[float, float | None, int]]
 def dashboard(run: Run) -> Json:
     """Return the content of the page."""
     status, charts = run_status(run), RunCharts(run)
-    islands = table(status_table(status)) | {"notes": island_notes(status)}
+    islands = table_panel(status_table(status)) | {"notes": island_notes(status)}
     panels = [islands, charts.timeline(), *charts.curves(), charts.lost_time()]
-    panels[2:2] = [table(each) for each in (token_table(status), node_table(status["islands"])) if each.rows]
+    panels[2:2] = [
+        table_panel(each) for each in (token_table(status), node_table(status["islands"])) if each.rows
+    ]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
-    page = content(run.name, headline(status, with_progress=False), [*alerts, *remarks(status)], panels)
+    page = page_content(run.name, headline(status, with_progress=False), [*alerts, *remarks(status)], panels)
     return page | {"alerts": len(alerts), "verdict": status["verdict"]}
 
 
@@ -256,7 +258,7 @@ class RunCharts:
                 text = "" if value is None else f"step {step:,}<br>{wording.format(value)}"
                 yield self._x(island, t), value, text
 
-        return [line(name, island, marks(island), dash) for island, name in self._names.items()]
+        return [line_trace(name, island, marks(island), dash) for island, name in self._names.items()]
 
     def _training_loss(self, island: int) -> list[Json]:
         summary = self._summaries[island]
@@ -269,7 +271,7 @@ class RunCharts:
         high = spikes(spans, summary.first_loss or 0.0)
         tops: list[Mark] = [(tokens[i], spans[i].peak.loss, spans[i].describe()) for i in high]
         name = self._names[island]
-        return [line(name, island, marks), stems(name, island, tops, [spans[i].mean for i in high])]
+        return [line_trace(name, island, marks), stems(name, island, tops, [spans[i].mean for i in high])]
 
     def _held_out_loss(self, island: int) -> list[Json]:
         """Return one curve across all jobs. Once it has a slope, leave out step 1, whose loss would flatten the scale."""
@@ -281,7 +283,7 @@ class RunCharts:
             (x, one.value, describe_held_out(one.step, one.value))
             for x, one in zip(tokens, shown, strict=True)
         )
-        return [line(self._names[island], island, marks)]
+        return [line_trace(self._names[island], island, marks)]
 
     def _loss_chart(self, title: str, traces: Callable[[int], list[Json]], empty: str) -> Json:
         """Plot losses against the tokens of all islands, so that a wait in a queue takes no room."""
@@ -299,7 +301,7 @@ def _bars(name: str, color: str, **fields: object) -> Json:
 
 
 def _marks(name: str, marks: list[Mark], **style: object) -> Json:
-    return {"type": "scatter", "name": name, "hoverinfo": "text", **columns(marks), **style}
+    return {"type": "scatter", "name": name, "hoverinfo": "text", **trace_fields(marks), **style}
 
 
 def _shares(lost: dict[str, float], seconds: float) -> dict[str, float]:

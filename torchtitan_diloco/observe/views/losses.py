@@ -177,7 +177,7 @@ def _noise(values: Sequence[float]) -> float:
     return median(bends) / (0.6745 * math.sqrt(6)) if len(bends) >= 4 else 0.0
 
 
-def island_table(status: Row) -> Table:
+def held_out_island_table(status: Row) -> Table:
     """Return the latest validation of each island, with a column for each source."""
     islands = [row for row in status["islands"] if row.get("held_out_step") is not None]
     names = dict.fromkeys(name for row in islands for name in row["held_out_sources"])
@@ -193,7 +193,7 @@ def island_table(status: Row) -> Table:
     )
 
 
-def source_table(runs: Sequence[Run]) -> Table:
+def held_out_source_table(runs: Sequence[Run]) -> Table:
     """Return each run's latest loss on each source: the mean over the islands that validated it at the latest step."""
     rows = []
     for run in runs:

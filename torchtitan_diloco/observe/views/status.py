@@ -53,7 +53,7 @@ COLUMNS = (
 )
 JOBS_LEFT = Column("jobs_left", "jobs left", count)
 
-CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 ISLAND_PREFIX = "diloco_island_"
 ISLAND_METRICS = {
     "up": ("up", "Whether the island is running"),
@@ -233,7 +233,7 @@ def _verdict_of(run: Run, alerts: Sequence[Alert]) -> dict[str, Any]:
     }
 
 
-def out_of_date(verdict: Row) -> dict[str, Any]:
+def outdated_verdict(verdict: Row) -> dict[str, Any]:
     """Return what replaces the last verdict while the run cannot be read."""
     reason = "the run cannot be read"
     text = f"{NEEDS_ATTENTION} ({reason})"
@@ -314,7 +314,7 @@ def headline(status: Row, *, with_progress: bool = True) -> str:
         f"{retired} retired" if retired else "",
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
         counts,
-        completion.progress_text(status) if with_progress else "",
+        completion.budget_text(status) if with_progress else "",
         "" if (step := status.get("rolled_back_to")) is None else f"last rolled back to step {step:,}",
         f"{skipped:,} bad steps skipped" if skipped else "",
         status.get("hub_version") and f"hub version {status['hub_version']}",

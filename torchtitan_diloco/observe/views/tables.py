@@ -96,7 +96,7 @@ def label(text: str) -> str:
     return html.escape(text, quote=False)
 
 
-def line(name: str, index: int, points: Iterable[Mark], dash: str = "solid") -> Json:
+def line_trace(name: str, index: int, points: Iterable[Mark], dash: str = "solid") -> Json:
     """Build a curve in the palette's color ``index``. A value of None interrupts it."""
     marks = list(points)
     gaps = sum(y is None for _, y, _ in marks)  # a point between two gaps needs a marker
@@ -121,14 +121,14 @@ def stems(name: str, index: int, tops: Sequence[Mark], bases: Sequence[float]) -
     }
 
 
-def columns(marks: Sequence[Mark]) -> Json:
+def trace_fields(marks: Sequence[Mark]) -> Json:
     """Return the fields of a trace with these points."""
     return {key: [mark[index] for mark in marks] for index, key in enumerate(("x", "y", "hovertext"))}
 
 
 def _scatter(name: str, index: int, marks: Sequence[Mark]) -> Json:
     hover = "%{fullData.name}<br>%{hovertext}<extra></extra>"
-    return {"name": label(name), "legendgroup": str(index), "hovertemplate": hover, **columns(marks)}
+    return {"name": label(name), "legendgroup": str(index), "hovertemplate": hover, **trace_fields(marks)}
 
 
 def time_axis(title: str, longest_s: float, **options: object) -> tuple[int, Json]:
@@ -149,7 +149,7 @@ def chart(
     return {"title": title, "wide": wide, "data": data, "layout": layout, "caption": "" if data else empty}
 
 
-def table(source: Table) -> Json:
+def table_panel(source: Table) -> Json:
     return {
         "title": source.title,
         "wide": True,
@@ -159,11 +159,11 @@ def table(source: Table) -> Json:
     }
 
 
-def content(title: str, subtitle: str, warnings: Sequence[str], panels: Sequence[Json]) -> Json:
+def page_content(title: str, subtitle: str, warnings: Sequence[str], panels: Sequence[Json]) -> Json:
     return {"title": title, "subtitle": subtitle, "warnings": warnings, "panels": panels}
 
 
-def render(page: Json, refresh_s: float = 0.0) -> str:
+def render_page(page: Json, refresh_s: float = 0.0) -> str:
     """Return the HTML document. With ``refresh_s`` it polls dashboard.json for new content."""
     data = msgspec.json.encode(page | {"refresh_s": refresh_s}).decode().replace("<", "\\u003c")
     return Template(_asset("page.html")).substitute(_static_parts(), data=data)

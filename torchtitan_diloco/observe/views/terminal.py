@@ -11,7 +11,7 @@ from rich.text import Text
 
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.completion import node_table
-from torchtitan_diloco.observe.views.losses import island_table
+from torchtitan_diloco.observe.views.losses import held_out_island_table
 from torchtitan_diloco.observe.views.status import (
     FINISHED,
     NEEDS_ATTENTION,
@@ -80,7 +80,7 @@ def _all_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
         status_table(status),
         token_table(status),
         node_table(status["islands"]),
-        island_table(status),
+        held_out_island_table(status),
     ):
         if table.rows:
             yield from grids(table.columns, table.rows, width)
@@ -88,7 +88,7 @@ def _all_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
 
 
 def _latest_validation(status: Row) -> Iterator[str]:
-    if rows := island_table(status).rows:
+    if rows := held_out_island_table(status).rows:
         row = max(rows, key=lambda row: row["held_out_step"])
         value = "not finite" if row["held_out_loss"] is None else loss(row["held_out_loss"])
         yield f"held-out loss {value} at step {row['held_out_step']:,} of island {row['id']}"

@@ -8,10 +8,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.observe.figures import CAUSES, TokenCounts, total
+from torchtitan_diloco.observe.figures import CAUSES, TokenCounts, total_counts
 from torchtitan_diloco.observe.summary.model import LOSS_WINDOW, RECENT, Merge, Run, Summary
 from torchtitan_diloco.observe.views.tables import Column, count
-from torchtitan_diloco.outer.quorum import LEAST_RATIO, low_weight_warning
+from torchtitan_diloco.outer.quorum import LEAST_WEIGHT_RATIO, low_weight_warning
 from torchtitan_diloco.store.events import NO_DATA
 
 LOST_SHARE = 0.01
@@ -57,7 +57,7 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     """
     if not accounts:
         return None
-    whole = total(accounts.values())
+    whole = total_counts(accounts.values())
     hub = run.current_hub_state()
     more = (hub.merged_tokens or 0) - hub.inherited_tokens - whole.merged if hub else 0
     lost = Counter(whole.lost)
@@ -120,7 +120,7 @@ def _merged_since(island: int, counts: TokenCounts, summaries: Mapping[int, Summ
 
 def token_fields(*accounts: TokenCounts | None) -> dict[str, Any]:
     """Return the fields of `status --json` for the sum of these accounts. Without any, all are None."""
-    counts = total(filter(None, accounts))
+    counts = total_counts(filter(None, accounts))
     fields = {
         "steps_trained": counts.steps,
         "tokens_trained": counts.trained,
@@ -138,7 +138,7 @@ def token_lines(accounts: Mapping[int, TokenCounts], islands: Iterable[int] = ()
     lines = [f"island {island}: {counts.describe()}" for island, counts in accounts.items()]
     missing = ", ".join(map(str, sorted(set(islands) - accounts.keys())))
     if len(lines) > 1:
-        lines.append(f"{'these' if missing else 'all'} islands: {total(accounts.values()).describe()}")
+        lines.append(f"{'these' if missing else 'all'} islands: {total_counts(accounts.values()).describe()}")
     if lines and missing:
         lines.append(
             f"the tokens of island {missing} are not counted here; `status` with the hub's URL shows the totals of "
@@ -212,7 +212,7 @@ class RecentMerges:
             if tokens := self._token_share(island):
                 # A site's folder lacks the batches of the other sites.
                 is_smaller = by_batch and (
-                    batch < LEAST_RATIO * max(batches.values()) or not all(batches.values())
+                    batch < LEAST_WEIGHT_RATIO * max(batches.values()) or not all(batches.values())
                 )
                 weight = self._weight(island)
                 if warning := low_weight_warning(island, weight, tokens, has_smaller_batch=is_smaller):

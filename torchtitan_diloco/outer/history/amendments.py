@@ -13,7 +13,7 @@ from typing import Any, get_args
 from torchtitan_diloco.outer import spec
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.samples import assignment
-from torchtitan_diloco.outer.spec import CHAT_ENCODING, IDENTITY, changed, identity_in
+from torchtitan_diloco.outer.spec import CHAT_ENCODING, IDENTITY, identity_differences, identity_in
 
 SYNC_EVERY = "semi_sync.sync_every"
 LR, MOMENTUM = "semi_sync.outer.lr", "semi_sync.outer.momentum"
@@ -131,21 +131,21 @@ def differing_values(
     models' identities count as settings, and the first sequences are listed if they are the same.
     """
     keys = {key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key)}
-    keys -= {IDENTITY, assignment.SETTING}
+    keys -= {IDENTITY, assignment.FIRST_SEQUENCE}
     keys -= {*but} - {TOKENS}
     if mine.get(TOKENS) and theirs.get(TOKENS):
         keys.discard(TOKENS)
     if CHAT_ENCODING not in mine.keys() & theirs.keys():
         keys.discard(CHAT_ENCODING)
-    if assignment.is_same_data(mine.get(assignment.SETTING), theirs.get(assignment.SETTING)):
-        keys.add(assignment.SETTING)
-    if not spec.is_other_function(mine.get(spec.SETTING), theirs.get(spec.SETTING)):
-        keys.discard(spec.SETTING)
+    if assignment.is_same_data(mine.get(assignment.FIRST_SEQUENCE), theirs.get(assignment.FIRST_SEQUENCE)):
+        keys.add(assignment.FIRST_SEQUENCE)
+    if not spec.is_other_function(mine.get(spec.MODEL_OUTPUTS), theirs.get(spec.MODEL_OUTPUTS)):
+        keys.discard(spec.MODEL_OUTPUTS)
     values = {key: (mine.get(key), theirs.get(key)) for key in keys}
     my_model = identity_in(mine)
     their_model = identity_in(theirs)
-    for name in changed(my_model, their_model):
+    for name in identity_differences(my_model, their_model):
         if name not in but:
             values[name] = my_model[name], their_model[name]
-            values.pop(spec.SETTING, None)  # this explains the other outputs
+            values.pop(spec.MODEL_OUTPUTS, None)  # this explains the other outputs
     return dict(sorted(values.items()))

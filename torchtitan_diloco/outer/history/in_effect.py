@@ -39,7 +39,7 @@ def new_request_id() -> str:
     return f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}"
 
 
-def describe(request: Request) -> str:
+def describe_request(request: Request) -> str:
     """Format a request. Weights appear in the order of their sources, whose names in the run may be digests."""
     shown = {
         key: list(value.values()) if isinstance(value, dict) else value for key, value in request.items()
@@ -132,7 +132,7 @@ def changes_of(
     """
     wanted = request if name is None else still_wanted(name, request, agreed)
     if request and not wanted:
-        raise ValueError(f"{describe(request)}: {REPLACED}")
+        raise ValueError(f"{describe_request(request)}: {REPLACED}")
     in_file = {key: configured(key) for key in (wanted.keys() & AMENDABLE.keys()) - {TOKENS, *NOT_CONFIGURED}}
     before = settings_in_effect({**in_file, TOKENS: 0}, agreed, slot)
     pairs = {}

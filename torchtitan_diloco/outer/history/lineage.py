@@ -58,9 +58,9 @@ class Origin(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, began=began, replaces=replaces)
 
 
-UNKNOWN = Origin("")
+UNKNOWN_ORIGIN = Origin("")
 """Stands in for the origin of a state that has none."""
-EARLIEST = Origin("", began=1)
+EARLIEST_ORIGIN = Origin("", began=1)
 """Stands in for it where runs of one name are compared. A run from before 0.8.0 is older than any that repeats another."""
 
 
@@ -89,7 +89,7 @@ def origin_of(state: State) -> Origin | None:
 
 def first_step(state: State | None) -> int:
     """Return the run progress at which a state's run began, which is above 0 in a branch that keeps its step."""
-    return (origin_of(state or {}) or UNKNOWN).step
+    return (origin_of(state or {}) or UNKNOWN_ORIGIN).step
 
 
 def takeovers_of(state: State) -> tuple[Takeover, ...]:

@@ -149,17 +149,17 @@ class SavedMembership:
         return f"island {island} ({site})" if site else f"island {island}"
 
 
-def least(rule: str, islands: int) -> int:
+def bootstrap_minimum(rule: str, islands: int) -> int:
     """Return the minimum number of islands that may bootstrap the run after the timeout."""
     return {"majority": islands // 2 + 1, "any": 1}.get(rule, islands)
 
 
 def may_bootstrap(rule: str, islands: int, present: int, overdue: bool) -> bool:
     """Return whether ``present`` islands are enough. ``overdue`` means that one of them has timed out."""
-    return present >= (least(rule, islands) if overdue else islands)
+    return present >= (bootstrap_minimum(rule, islands) if overdue else islands)
 
 
-def founder_of(first_island: int | None, weights_at: Sequence[int]) -> int | None:
+def choose_initial_member(first_island: int | None, weights_at: Sequence[int]) -> int | None:
     """Return the island that starts a new run alone. In a warm start, it must be one of those that have the weights."""
     if first_island is None or not weights_at or first_island in weights_at:
         return first_island
@@ -188,9 +188,9 @@ def absent_leader(recorded: Mapping[int, int], present: Mapping[int, int], reset
     )
 
 
-def awaited(rule: str, islands: int, patience_s: float) -> str:
+def describe_bootstrap(rule: str, islands: int, patience_s: float) -> str:
     """Describe the bootstrap condition, such as "3 islands, after 600 s (lighthouse.patience_s) for 2 of them"."""
-    fewer = least(rule, islands)
+    fewer = bootstrap_minimum(rule, islands)
     if fewer >= islands:
         return f"{islands} islands"
     return f"{islands} islands, or {fewer} of them after {patience_s:g} s (lighthouse.patience_s)"

@@ -33,7 +33,7 @@ Job = tuple[slice, Callable[[], None]]
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
-SMALL = 1 << 19
+MIN_SPREAD_VALUES = 1 << 19
 """Number of values below which starting threads costs more than it saves."""
 
 _STARTING = threading.Lock()
@@ -153,7 +153,7 @@ def spread(function: Callable[[Item], Result], items: Sequence[Item], numel: int
     Items start in order. After an error no further one starts, and the error is raised when the others have ended.
     """
     threads = min(torch.get_num_threads(), TILE_THREADS)
-    if threads == 1 or len(items) < 2 or numel < SMALL:
+    if threads == 1 or len(items) < 2 or numel < MIN_SPREAD_VALUES:
         return [function(item) for item in items]
     pending = deque(enumerate(items))
     results = dict[int, Result]()

@@ -1,6 +1,7 @@
 """Merge a slot's payloads into one delta, either whole on each island or per slice on the slice's owner.
 
-Up to ``FEW`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b. With more, each slice's owner
+Up to ``MAX_UNSLICED_ISLANDS`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b.
+With more, each slice's owner
 gathers, merges, re-encodes and broadcasts it, for 2 (M - 1) / M b. The split is fixed for a run, because a delta is
 encoded before the participants are known.
 """
@@ -23,7 +24,7 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, me
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes
 
-FEW = 4
+MAX_UNSLICED_ISLANDS = 4
 """Most islands that exchange whole payloads, which takes one quantisation instead of two and few extra bytes."""
 
 DELTA = "delta"
@@ -31,12 +32,12 @@ DELTA = "delta"
 _PACKED_WEIGHT = struct.Struct("<d")
 
 
-def count_for(islands: int) -> int:
+def slice_count(islands: int) -> int:
     """Return the number of slices per fragment for ``islands`` initial members; 1 means unsliced."""
-    return islands if islands > FEW else 1
+    return islands if islands > MAX_UNSLICED_ISLANDS else 1
 
 
-def cut(numel: int, unit: int, count: int) -> tuple[tuple[int, int], ...]:
+def cut_slices(numel: int, unit: int, count: int) -> tuple[tuple[int, int], ...]:
     """``count`` ranges of nearly equal length that make up ``numel`` values, cut at multiples of ``unit``.
 
     Some are empty where there are fewer units than slices.
@@ -46,7 +47,7 @@ def cut(numel: int, unit: int, count: int) -> tuple[tuple[int, int], ...]:
     return tuple(pairwise(edges))
 
 
-def owners(islands: Sequence[int], count: int) -> tuple[int, ...]:
+def slice_owners(islands: Sequence[int], count: int) -> tuple[int, ...]:
     """Return each slice's owner. Island j owns slice j if it is present.
 
     Slices of absent islands are assigned round-robin. A membership change thus moves few slices, which matters because a
@@ -166,7 +167,7 @@ class Merger:
 
     def _ranges_by_slice(self, fragment: Fragment) -> list[list[tuple[int, int]]]:
         edges = fragment.buffer_edges
-        return [list(split_at(edges, *each)) for each in cut(fragment.numel, self.unit, self._slices)]
+        return [list(split_at(edges, *each)) for each in cut_slices(fragment.numel, self.unit, self._slices)]
 
     @property
     def weight(self) -> Weight:

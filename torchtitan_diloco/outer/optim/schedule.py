@@ -16,7 +16,7 @@ from typing import NamedTuple
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.slots import SlotClock
 
-SETTING = "semi_sync.outer.adaptive"
+ADAPTIVE_SETTING = "semi_sync.outer.adaptive"
 FULL_SUM = 2.0
 """Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
 FADE_SETTING = "semi_sync.outer.fade_ratio"

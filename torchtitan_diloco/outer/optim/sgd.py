@@ -15,7 +15,7 @@ from torchtitan_diloco.outer.delta import StepNorms
 from torchtitan_diloco.outer.kernels.jit import ready
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER, OuterSettings
-from torchtitan_diloco.outer.optim.schedule import FADE, SETTING, HeaviestDelta, Schedule
+from torchtitan_diloco.outer.optim.schedule import ADAPTIVE_SETTING, FADE, HeaviestDelta, Schedule
 
 
 @lru_cache(maxsize=16)
@@ -58,7 +58,9 @@ class OuterSGD(OuterOptimizer):
         if not self.adaptive:
             return self
         if heaviest is None:
-            raise ValueError(f"{SETTING} needs a transport that passes on the weights with Merged.weighted")
+            raise ValueError(
+                f"{ADAPTIVE_SETTING} needs a transport that passes on the weights with Merged.weighted"
+            )
         return replace(self, **heaviest.adapt(self.lr, self.momentum, self.done, self.fade_ratio)._asdict())
 
     @property

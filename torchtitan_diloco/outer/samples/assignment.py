@@ -28,8 +28,8 @@ UNCOUNTED = "uncounted"
 """The layout of a series that begins at a loader's saved state, so that only that state leads back to it."""
 _SERIES_STREAM = re.compile(r"loader\.(\d+)\.(\d+)\.(\w+)/\d+")
 
-SETTING = "data.first_sequence"
-RECORDED = "first_sequence"
+FIRST_SEQUENCE = "data.first_sequence"
+RECORDED_FIRST_SEQUENCE = "first_sequence"
 """The key in a model record's settings that keeps the ``FirstSequence`` for later jobs."""
 
 

@@ -12,9 +12,8 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.state import StateStorage
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
-from torchtitan_diloco.semi_sync.gateways import storage as checksum
 from torchtitan_diloco.semi_sync.gateways.compression import ShardedCompressor
-from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage, divide
+from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage, divide, xxhash_library
 
 
 def gateway_ranks(gateways: int | str, nodes: Sequence[str]) -> list[int]:
@@ -43,7 +42,7 @@ def build_gateways(
         if setup.background and group.size > 1 and trains_during_exchange:
             path = BackgroundDataPath(setup.parameters, fragments, RankPool())
         return path, StateStorage(setup.trace.folder), make_wire()
-    checksum.library()  # fail now, on all ranks, and not at the first digest
+    xxhash_library()  # fail now, on all ranks, and not at the first digest
     held = fragments if group.rank in gateways else ()  # the other ranks only validate the settings
     try:
         merger = build_merger(

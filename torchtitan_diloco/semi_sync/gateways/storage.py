@@ -29,7 +29,7 @@ from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, map_parts
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult, StateStorage, step_into
 from torchtitan_diloco.outer.tensor_files import offload
 
-STATE_BYTES = 1024  # at least sizeof(XXH3_state_t)
+HASH_STATE_BYTES = 1024  # at least sizeof(XXH3_state_t)
 HASH_STATE_ALIGNMENT = 64  # of an XXH3_state_t
 
 
@@ -132,7 +132,7 @@ class _Hash128(ctypes.Structure):
 
 
 @cache
-def library() -> ctypes.CDLL:
+def xxhash_library() -> ctypes.CDLL:
     """Load the C library inside the xxhash package, whose Python interface cannot serialize a hash state.
 
     Raises UserError if this build of xxhash hides its functions.
@@ -159,12 +159,12 @@ class ShardedChecksum:
     """
 
     def __init__(self) -> None:
-        self._state = bytes(STATE_BYTES)
+        self._state = bytes(HASH_STATE_BYTES)
         self._hash = b""
 
     def add(self, tensor: torch.Tensor) -> "ShardedChecksum":
         assert isinstance(tensor, ShardedTensor)
-        calls = dict.fromkeys((extent.rank for extent in tensor.extents), (_update, tensor))
+        calls = dict.fromkeys((extent.rank for extent in tensor.extents), (_hash_part, tensor))
         self._state, self._hash = tensor.ranks.run_in_turn(calls, self._state)[-1]
         return self
 
@@ -175,19 +175,19 @@ class ShardedChecksum:
         return hashlib.sha256(self._hash).hexdigest()
 
 
-def _update(part: torch.Tensor, saved: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
+def _hash_part(part: torch.Tensor, saved: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
     """Continue a hash with ``part``. Return the new state for the next gateway, and for rank 0 also the hash so far.
 
     A state is saved as its XOR with a fresh one. That cancels its pointer to a constant, which differs between processes.
     """
-    memory = np.zeros(STATE_BYTES + HASH_STATE_ALIGNMENT, np.uint8)
+    memory = np.zeros(HASH_STATE_BYTES + HASH_STATE_ALIGNMENT, np.uint8)
     padding = -memory.ctypes.data % HASH_STATE_ALIGNMENT
-    state = memory[padding : padding + STATE_BYTES]
-    library().XXH3_128bits_reset(state.ctypes.data)
+    state = memory[padding : padding + HASH_STATE_BYTES]
+    xxhash_library().XXH3_128bits_reset(state.ctypes.data)
     fresh = state.copy()
     state ^= np.frombuffer(saved, np.uint8)
-    library().XXH3_128bits_update(state.ctypes.data, part.data_ptr(), part.nbytes)
-    result = library().XXH3_128bits_digest(state.ctypes.data)
+    xxhash_library().XXH3_128bits_update(state.ctypes.data, part.data_ptr(), part.nbytes)
+    result = xxhash_library().XXH3_128bits_digest(state.ctypes.data)
     value = (result.high << 64) | result.low
     saved = (state ^ fresh).tobytes()
     return saved, (saved, value.to_bytes(16, "big"))

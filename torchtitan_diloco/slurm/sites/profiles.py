@@ -27,7 +27,7 @@ from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.validation.errors import CONTROL, DEFAULT, Problems
 from torchtitan_diloco.errors import UserError, os_reason
 from torchtitan_diloco.util.files import config_folder
-from torchtitan_diloco.util.units import seconds
+from torchtitan_diloco.util.units import slurm_seconds
 
 SHIPPED = Path(__file__).parent
 CONFIDENCE = ("documented", "seen", "unsure")
@@ -298,7 +298,7 @@ def _values(written: dict[str, Any], path: KeyPath, reader: Reader) -> dict[str,
     for name in written.keys() & tables.keys():
         values[name] = reader.tables(tables[name], written[name], (*path, name))
     for i, queue in enumerate(values.get("queues", ())):
-        if queue.max_time and seconds(queue.max_time) is None:
+        if queue.max_time and slurm_seconds(queue.max_time) is None:
             reader.problem((*path, "queues", i, "max_time"), f'must be D-HH:MM:SS, got "{queue.max_time}"')
     for i, variable in enumerate(values.get("env", ())):
         if not re.fullmatch(r"[A-Za-z_]\w*=.*", variable):

@@ -39,7 +39,7 @@ def absent_publisher(alerts: Iterable[str]) -> int | None:
     return next((int(found[1]) for found in map(_ABSENT_PUBLISHER.match, alerts) if found), None)
 
 
-def from_numbers(
+def marks_from_numbers(
     numbers: Callable[[str], dict[int, int]], run_id: str, generation: int, now: float
 ) -> list[dict[str, Any]]:
     """Return the fields of today's marks, from those that islands before 0.8.0 left at a Lighthouse.

@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
 
 Settings = Mapping[str, Any]
 
-RECORDED = "defaults"
+RECORDED_DEFAULTS = "defaults"
 """The key of a run's defaults in the settings of a model record."""
 
 _BY_EDITION = (
@@ -122,8 +122,8 @@ def defaults_of(
         outer: The ``outer.json`` of an island's checkpoint.
         has_hub: Whether a hub holds the model. ``compared`` implies that.
     """
-    if RECORDED in recorded:
-        return dict(recorded[RECORDED])
+    if RECORDED_DEFAULTS in recorded:
+        return dict(recorded[RECORDED_DEFAULTS])
     stored = _dotted(recorded) | dict(compared)
     values = edition_1() | resolved_choices(stored)
     values |= {key: stored[key] for key in _BY_EDITION if key in stored}

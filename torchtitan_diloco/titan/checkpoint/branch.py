@@ -13,7 +13,7 @@ from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE
 from torchtitan_diloco.config.branches import BranchSettings, Inheritance, inheritance
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import MergeConfig
-from torchtitan_diloco.data.reading.branches import SampleOrder, branch_positions, described
+from torchtitan_diloco.data.reading.branches import SampleOrder, branch_positions, source_entry
 from torchtitan_diloco.data.reading.streams import check_streams
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec, fingerprint, from_layout, layout_of
@@ -161,7 +161,7 @@ def _order_of(feed: CorpusDataLoader) -> SampleOrder:
     return SampleOrder(
         state["seed"],
         state["shards"],
-        {name: described(s["path"], s["samples"]) for name, s in sources.items()},
+        {name: source_entry(s["path"], s["samples"]) for name, s in sources.items()},
     )
 
 

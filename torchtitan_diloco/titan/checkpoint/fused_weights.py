@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed import tensor as dtensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
-from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.island.staging import local_shard
 
 QKV = ("wq", "wk", "wv")
 
@@ -53,7 +53,7 @@ def fuse_qkv(parts: Sequence[torch.Tensor], head_dim: int, fused: torch.Tensor) 
     kv_heads = parts[1].shape[0] // head_dim
     by_head = [_placed(part, None).unflatten(0, (kv_heads, -1)) for part in parts]
     whole = torch.cat(by_head, 1).flatten(0, 1)
-    local(fused).copy_(local(_placed(whole, getattr(fused, "placements", None))))
+    local_shard(fused).copy_(local_shard(_placed(whole, getattr(fused, "placements", None))))
 
 
 def _placed(tensor: torch.Tensor, placements: Any) -> torch.Tensor:

@@ -28,8 +28,8 @@ from torchtitan_diloco.util.units import first_names
 
 Shapes = Mapping[str, tuple[int, ...]]
 
-SINGLE = "model.safetensors"
-INDEX = "model.safetensors.index.json"
+SINGLE_FILE = "model.safetensors"
+INDEX_FILE = "model.safetensors.index.json"
 MAX_HEADER_BYTES = 100_000_000
 """The limit of the safetensors format."""
 
@@ -173,7 +173,11 @@ def safetensors_files(folder: Path) -> list[Path]:
             "or move adapter_config.json away to start from the base model"
         )
     chosen = config_fields(folder).get("transformers_weights")
-    names = [str(chosen)] if chosen else [name for name in (SINGLE, INDEX) if os.path.lexists(folder / name)]
+    names = (
+        [str(chosen)]
+        if chosen
+        else [name for name in (SINGLE_FILE, INDEX_FILE) if os.path.lexists(folder / name)]
+    )
     if not names:
         # macOS writes a hidden file beside each file that it copies.
         return sorted(folder.glob("[!.]*.safetensors"))
@@ -183,7 +187,7 @@ def safetensors_files(folder: Path) -> list[Path]:
 
 def require_numbered_shards(folder: Path) -> None:
     """Raise UserError if the tokenizer's folder has an index with which TorchTitan cannot build its adapter."""
-    index = folder / INDEX
+    index = folder / INDEX_FILE
     for shard in _shards(index) if os.path.isfile(index) else ():
         if not re.search(r"\d", shard.name):
             raise UserError(
@@ -324,7 +328,7 @@ def match_dcp(
     names = {name: name for name in stored}
     if is_titan_02(stored):
         _require_family_of_02(folder, stored, wanted.shapes)
-        names = {current_name(name): name for name in stored}
+        names = {name_after_02(name): name for name in stored}
     sources = {name: names.get(name, name) for name in wanted.shapes}
     _require_all(folder, stored, sources, wanted.shapes)
     is_compared = compare_tied and {HEAD, EMBEDDING} <= sources.keys()
@@ -470,7 +474,7 @@ def is_titan_02(keys: Collection[str]) -> bool:
     return "output.weight" in keys and "lm_head.weight" not in keys
 
 
-def current_name(name: str) -> str:
+def name_after_02(name: str) -> str:
     """Translate the name of a tensor of TorchTitan 0.2 to that of 0.3."""
     for old, new in _RENAMED_AFTER_02.items():
         name = re.sub(old, new, name)

@@ -29,7 +29,7 @@ from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.errors import Absent, UserError, unwritable
 from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.island.staging import KeptCopy, local
+from torchtitan_diloco.island.staging import KeptCopy, local_shard
 from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.rollback import Rollback
@@ -56,10 +56,10 @@ from torchtitan_diloco.titan.checkpoint.selection import (
     OUTER_FILE,
     Choice,
     Damaged,
-    choose,
+    choose_checkpoint,
+    files_of_rank,
     is_purged,
     require_none_before,
-    share,
 )
 from torchtitan_diloco.titan.checkpoint.warm_start import WarmStart, names_in
 from torchtitan_diloco.titan.loaders.upstream import RankData
@@ -308,7 +308,7 @@ class IslandCheckpointManager(WarmStart):
         tensors = [t for part in self.states[MODEL].model for t in (*part.parameters(), *part.buffers())]
         for optimizer in self.states[OPTIMIZER].optimizers:
             tensors += [t for state in optimizer.state.values() for t in state.values() if torch.is_tensor(t)]
-        held = [t for t in map(local, tensors) if t.is_floating_point() and t.numel()]
+        held = [t for t in map(local_shard, tensors) if t.is_floating_point() and t.numel()]
         # A finite sum implies finite terms, so one device synchronization checks all tensors.
         sums = [t.sum(dtype=torch.float32) for t in held]
         finite = bool(torch.stack([s.to(sums[0].device) for s in sums]).isfinite().all()) if sums else True
@@ -438,7 +438,7 @@ class IslandCheckpointManager(WarmStart):
         load = self._config.load
         loader = self._load_choice if self._hashes_in_passing else None
         try:
-            choice = choose(
+            choice = choose_checkpoint(
                 folder, asked, load == "required", self._ranks, self._delete, discarded, self.ends_run, loader
             )
             if choice.seal is None and load == "auto" and self.trace is not None:
@@ -520,7 +520,9 @@ class IslandCheckpointManager(WarmStart):
         files = {name: entry for name, entry in self._choice.unverified.items() if name.endswith(DCP_FILE)}
         reader = None
         if files:
-            reader = VerifyingReader(Path(checkpoint_id), share(files, self._ranks), self._ranks.collect)
+            reader = VerifyingReader(
+                Path(checkpoint_id), files_of_rank(files, self._ranks), self._ranks.collect
+            )
         try:
             with _on_checkpoint_group(self.pg, reader=reader):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)

@@ -14,7 +14,7 @@ from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import how_to_restore, require_same_model
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED
-from torchtitan_diloco.outer.spec import Identity, changed, identity_in
+from torchtitan_diloco.outer.spec import Identity, identity_differences, identity_in
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.store.commit_marker import Files
 from torchtitan_diloco.store.model_record import ModelRecord
@@ -89,7 +89,7 @@ def check_branch(now: Identity, point: BranchPoint, chosen: Collection[str], all
     folder = point.stored.folder
     record = ModelRecord.read(folder, point.stored.files, SETTING, tokenizer=False)
     trained = record.identity if record else identity_in(point.hub_settings)
-    names = changed(trained, now)
+    names = identity_differences(trained, now)
     intended = {*allowed, *(f"model.{key}" for key in chosen)}
     if "model.n_layers" in names and now["model.n_layers"] < trained["model.n_layers"]:
         intended.add("model.n_layers")  # the first layers of a model can be loaded

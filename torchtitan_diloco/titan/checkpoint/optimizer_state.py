@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.island.staging import local_shard
 
 logger = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ def has_trained(optimizers: Sequence[Optimizer]) -> bool:
     """Return whether any moment on this rank is not zero."""
     states = (state for optimizer in optimizers for state in optimizer.state.values())
     moments = (value for state in states for name, value in state.items() if name != "step")
-    return any(not torch.is_tensor(moment) or bool(local(moment).any()) for moment in moments)
+    return any(not torch.is_tensor(moment) or bool(local_shard(moment).any()) for moment in moments)
 
 
 def lacks_moments(keys: Collection[str]) -> bool:

@@ -58,7 +58,7 @@ class Choice:
     unverified: Files = field(default_factory=dict)
 
 
-def choose(
+def choose_checkpoint(
     folder: Path,
     asked: Mapping[str, Any],
     required: bool,
@@ -176,7 +176,7 @@ def _rejection_reason(
 ) -> str:
     if one.seal is None:
         return one.why_not
-    files = share(one.seal.files, ranks)
+    files = files_of_rank(one.seal.files, ranks)
     own = incomplete(one.path, files) or broken(one.path, files, [n for n in files if n not in unverified])
     damage = next(filter(None, ranks.collect(own)), "")
     if damage or one.seal.is_resumable or ends_run(one.seal.step, one.path):
@@ -184,7 +184,7 @@ def _rejection_reason(
     return "it holds the model only (checkpoint.last_save_model_only)"
 
 
-def share(files: Files, ranks: Ranks) -> Files:
+def files_of_rank(files: Files, ranks: Ranks) -> Files:
     """Return the files this rank verifies: those it loads if the world size is unchanged, plus some shared ones."""
     names = sorted(files)
     whose = [int(found[1]) if (found := OF_RANK.match(name)) else i for i, name in enumerate(names)]

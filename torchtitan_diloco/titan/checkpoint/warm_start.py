@@ -254,12 +254,13 @@ class WarmStart(CheckpointManager):
         buffers = {canonical_fqn(n) for part in self.states[MODEL].model for n, _ in part.named_buffers()}
         if lost := [name for name in unknown_to_hf(self.sd_adapter, state_dict) if name not in buffers]:
             raise UserError(
-                f"checkpoint.initial_load_in_hf: TorchTitan has no Hugging Face name for {some(lost)} of this model; "
+                f"checkpoint.initial_load_in_hf: TorchTitan has no Hugging Face name for "
+                f"{first_and_count(lost)} of this model; "
                 "give a checkpoint in TorchTitan's format"
             )
 
 
-def some(names: Sequence[str]) -> str:
+def first_and_count(names: Sequence[str]) -> str:
     """Format the first name and the number of remaining ones."""
     return first_names(names, 1)
 

@@ -189,7 +189,7 @@ class TransformersModel(HFTransformerModel):
 
         @property
         def vocab_size(self) -> int:
-            return hf_config.shape(self.hf_fields).vocab_size
+            return hf_config.transformers_shape(self.hf_fields).vocab_size
 
         @property
         def exported_fields(self) -> dict[str, Any]:
@@ -205,7 +205,7 @@ class TransformersModel(HFTransformerModel):
 
         def get_nparams_and_flops(self, model: Any, seq_len: int) -> tuple[int, int]:
             """Count the FLOPs of a token as TorchTitan does for a dense model, without the attention windows."""
-            shape = hf_config.shape(self.hf_fields)
+            shape = hf_config.transformers_shape(self.hf_fields)
             parameters = sum(each.numel() for each in model.parameters())
             lookups = 0 if model.enable_weight_tying else model.tok_embeddings.weight.numel()
             attention = shape.n_layers * shape.n_heads * shape.head_dim * seq_len
@@ -290,7 +290,7 @@ def _unsharded(module: nn.Module) -> Iterator[None]:
 def model_config(
     fields: dict[str, Any], attention: str = "sdpa", as_09: bool = False
 ) -> TransformersModel.Config:
-    length = {"max_context_length": hf_config.shape(fields).max_seq_len} if V05 else {}
+    length = {"max_context_length": hf_config.transformers_shape(fields).max_seq_len} if V05 else {}
     return TransformersModel.Config(hf_fields=fields, attention=attention, as_09=as_09, **length)
 
 
@@ -311,7 +311,9 @@ def model_spec(fields: dict[str, Any], as_09: bool = False) -> ModelSpec:
 
 def _attention(fields: dict[str, Any], as_09: bool) -> str:
     """Choose FlexAttention on an accelerator, since SDPA would need a dense mask for each sequence."""
-    can_use_flex = hf_config.shape(fields).head_dim >= FLEX_HEAD_DIM and not fields.get("attention_dropout")
+    can_use_flex = hf_config.transformers_shape(fields).head_dim >= FLEX_HEAD_DIM and not fields.get(
+        "attention_dropout"
+    )
     if not (accelerator_present() and can_use_flex):
         return "sdpa"
     with torch.device("meta"):

@@ -74,12 +74,12 @@ class _EmptyOnMeta(TorchFunctionMode):
         return func(*args, **(kwargs or {}) | placement)
 
 
-def brief(error: Exception) -> str:
+def brief_error(error: Exception) -> str:
     """Return an error of ``transformers`` on one short line."""
     return f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
 
 
-def obstacle(fields: Fields) -> str:
+def structure_obstacle(fields: Fields) -> str:
     """Return what in the model's structure keeps the backend from training it, with the remedy.
 
     The result is "" for a dense decoder with the modules of a Llama. The model is built on the meta device.
@@ -94,7 +94,7 @@ def obstacle(fields: Fields) -> str:
         with torch.device("meta"):
             model = causal_lm(fields, "eager")
     except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
-        return f"transformers itself cannot build it ({brief(error)}); correct its config.json"
+        return f"transformers itself cannot build it ({brief_error(error)}); correct its config.json"
     cause = _other_kind(model) or _other_layout(model)
     return cause and f"{cause}; {OTHER_MODEL}"
 

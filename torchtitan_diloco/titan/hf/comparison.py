@@ -17,7 +17,14 @@ from torch.overrides import TorchFunctionMode
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.hf.backend import Adapter, model_config
-from torchtitan_diloco.titan.hf.building import OTHER_MODEL, Fields, brief, causal_lm, loaded_config, obstacle
+from torchtitan_diloco.titan.hf.building import (
+    OTHER_MODEL,
+    Fields,
+    brief_error,
+    causal_lm,
+    loaded_config,
+    structure_obstacle,
+)
 from torchtitan_diloco.util.units import first_names
 from torchtitan_diloco.util.versions import V05
 
@@ -46,7 +53,7 @@ def require_same_logits(fields: Fields) -> None:
 @cache
 def _rejection_reason(text: str) -> str:
     fields = json.loads(text)
-    if reason := obstacle(fields):
+    if reason := structure_obstacle(fields):
         return reason
     try:
         with _seeded():
@@ -56,7 +63,9 @@ def _rejection_reason(text: str) -> str:
             documents = [torch.randint(VOCABULARY, (1, length)) for length in DOCUMENTS]
             cause = _unsupported(theirs, documents) or _difference(small, theirs, documents)
     except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
-        cause = f"a shrunk copy of it fails, so it cannot be compared with transformers ({brief(error)})"
+        cause = (
+            f"a shrunk copy of it fails, so it cannot be compared with transformers ({brief_error(error)})"
+        )
     return f"{cause}; {OTHER_MODEL}" if cause else _size_mismatch(whole, small)
 
 
@@ -131,7 +140,7 @@ def _size_mismatch(fields: Fields, small: Fields) -> str:
     # The copy runs with values. If it fails without them, the cause is the meta device.
     if not failure or _failure_on_meta(small):
         return ""
-    shape = hf_config.shape(fields)
+    shape = hf_config.transformers_shape(fields)
     return (
         f"transformers itself cannot run it with hidden_size {shape.dim}, {shape.n_heads} attention heads of size "
         f"{shape.head_dim} and {shape.n_kv_heads} key-value heads ({failure}); correct the sizes in its config.json"
@@ -143,7 +152,7 @@ def _failure_on_meta(fields: Fields) -> str:
         with torch.device("meta"), _ConditionsAreFalse():
             causal_lm(fields, "eager").eval()(torch.zeros(1, _META_TOKENS, dtype=torch.long))
     except Exception as error:  # noqa: BLE001  (any architecture of transformers can get here)
-        return brief(error)
+        return brief_error(error)
     return ""
 
 
@@ -203,7 +212,7 @@ def _compute_the_same(original: Fields, other: Fields) -> bool:
     """Compare the logits, at the first positions and across the context that both models have."""
     try:
         other = _completed(other)
-        sizes = [replace(hf_config.shape(fields), max_seq_len=0) for fields in (original, other)]
+        sizes = [replace(hf_config.transformers_shape(fields), max_seq_len=0) for fields in (original, other)]
         if sizes[0] != sizes[1]:
             return False
         context = min(fields["max_position_embeddings"] for fields in (original, other))
@@ -257,7 +266,7 @@ def _short_windows(configs: Sequence[Fields]) -> dict[int, int]:
 
 
 def _narrowed(fields: Fields, windows: dict[int, int]) -> Fields:
-    shape = hf_config.shape(fields)
+    shape = hf_config.transformers_shape(fields)
     replaced = {
         "hidden_size": 2 * shape.head_dim,
         "num_attention_heads": 2,

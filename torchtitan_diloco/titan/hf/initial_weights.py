@@ -41,12 +41,12 @@ def require_own_config(
 
 
 def _effective_changes(file: Path, fields: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
-    from torchtitan_diloco.titan.hf.building import obstacle
+    from torchtitan_diloco.titan.hf.building import structure_obstacle
     from torchtitan_diloco.titan.hf.comparison import effective_changes
 
     kind = config_fields(file.parent).get("model_type", fields["model_type"])  # refuses a damaged file
     own = hf_config.without_code(json.loads(file.read_bytes())) | {"model_type": str(kind)}
-    if cause := obstacle(own):
+    if cause := structure_obstacle(own):
         raise UserError(f"{SETTING}: the model of {file} cannot be trained here, because {cause}")
     return effective_changes(own, fields)
 

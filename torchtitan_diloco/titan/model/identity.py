@@ -37,7 +37,7 @@ def architecture(spec: Any) -> dict[str, Any]:
         found |= {key: value for key, value in shape.items() if value or value is False} | found
         found.pop("max_seq_len", None)
     if hasattr(spec.model, "hf_fields"):
-        found = hf_config.identity(spec.model.hf_fields) | found
+        found = hf_config.transformers_identity(spec.model.hf_fields) | found
     values: dict[str, dict[Any, None]] = defaultdict(dict)
     for config in _configs(spec.model):
         if isinstance(config, MoE.Config):

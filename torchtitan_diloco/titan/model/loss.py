@@ -15,7 +15,7 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.titan.api import ParallelDims
 from torchtitan_diloco.util.versions import V04
 
@@ -86,7 +86,7 @@ class CrossEntropyWithZLoss(CrossEntropyLoss):
             return loss
         with spmd.no_typecheck():
             penalty = _gradient_only(
-                self.weight * z_loss(local(pred), local(labels), _vocabulary_group(pred)) / tokens
+                self.weight * z_loss(local_shard(pred), local_shard(labels), _vocabulary_group(pred)) / tokens
             )
             if isinstance(loss, DTensor):
                 penalty = DTensor.from_local(penalty, loss.device_mesh, loss.placements)
@@ -127,7 +127,7 @@ def last_stage_loss(loss: torch.Tensor, dims: ParallelDims, has_last_stage: bool
     TorchTitan reports -1 on every other stage. This is a sum rather than a broadcast, because the schedule decides which
     rank holds the last stage.
     """
-    own = local(loss).detach().float().reshape(())
+    own = local_shard(loss).detach().float().reshape(())
     shared: torch.Tensor = dist_utils.dist_sum_tensor(
         own if has_last_stage else torch.zeros_like(own), dims.get_mesh("pp")
     )

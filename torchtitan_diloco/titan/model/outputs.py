@@ -33,7 +33,7 @@ from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.island.tensors import model_tensors
-from torchtitan_diloco.outer.spec import SETTING, ModelOutputs, distance
+from torchtitan_diloco.outer.spec import MODEL_OUTPUTS, ModelOutputs, loss_distance
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.model.scoring import build_model, whole_logits
 from torchtitan_diloco.titan.model.spec import shared_base
@@ -72,13 +72,13 @@ class Pass(NamedTuple):
     losses: list[float]
 
 
-def as_settings(config: IslandTrainerConfig) -> dict[str, ModelOutputs]:
+def outputs_as_settings(config: IslandTrainerConfig) -> dict[str, ModelOutputs]:
     """Return the outputs as a setting that islands compare, if the island shares a run and has code of the user's."""
     if not config.base_notes or config.semi_sync.traits.standalone:
         return {}
     run = msgspec.convert(config.recorded_settings, RunConfig)
     outputs = measure(replace(run, base_calls=config.base_calls))
-    return {SETTING: outputs} if outputs else {}
+    return {MODEL_OUTPUTS: outputs} if outputs else {}
 
 
 def measure(run: RunConfig) -> ModelOutputs | None:
@@ -103,7 +103,7 @@ def measure(run: RunConfig) -> ModelOutputs | None:
             )
         return None
     inputs, losses = passes[0]
-    noise = distance(losses, passes[-1].losses)
+    noise = loss_distance(losses, passes[-1].losses)
     if len(passes) == 1:
         noise = ASSUMED_NOISE * float(torch.tensor(losses).std())
     return ModelOutputs(inputs=inputs, losses=[round(loss, 4) for loss in losses], noise=round(noise, 5))

@@ -24,7 +24,7 @@ _FAMILIES = {llama3.Llama3Model.Config: "llama3", qwen3.Qwen3Model.Config: "qwen
 def shape_of(model: Any) -> Shape:
     """Return the shape of a ``Decoder.Config``, or of a model of ``transformers``."""
     if hasattr(model, "hf_fields"):
-        return hf_config.shape(model.hf_fields)
+        return hf_config.transformers_shape(model.hf_fields)
     attention, last = _first_attention(model), model.layers[-1]
     rope: Any = getattr(attention, "rope", None)
     moe = next((found for _, found, *_ in last.traverse(MoE.Config)), None)

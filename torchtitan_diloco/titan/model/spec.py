@@ -158,9 +158,9 @@ def converters(config: RunConfig) -> list[Any]:
     if not config.model.converters:
         return []
     if V04:
-        from torchtitan_diloco.titan.v04 import model as transforms
+        from torchtitan_diloco.titan.v04 import model as v04_model
 
-        return transforms.converters(config)
+        return v04_model.converters(config)
     from torchtitan.components import quantization as theirs
 
     dense, experts = config.quantize.linear, config.quantize.grouped_mm

@@ -23,7 +23,7 @@ from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from torchtitan.config.override import derive
 
-from torchtitan_diloco.config.defaults import SETTING, needs_parts
+from torchtitan_diloco.config.defaults import LOADER_RANKS, needs_parts
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values, own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -35,7 +35,7 @@ from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.optimizer_trial import Outcome, try_write
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.island.tensors import model_parameters
-from torchtitan_diloco.outer.spec import Source
+from torchtitan_diloco.outer.spec import DefaultsSource
 from torchtitan_diloco.titan.api import DIMS, DataloaderExhaustedError, Trainer
 from torchtitan_diloco.titan.generate_catalog import inspected_base
 from torchtitan_diloco.titan.loaders.partition import Reader
@@ -103,10 +103,10 @@ def require_optimizer_keys(run: RunConfig, written: Collection[str]) -> None:
 
 def require_loader_parts(resolved: Resolved, run: RunConfig) -> None:
     """Raise UserError if the islands of a new run would read the same data. ``run`` is one island's settings."""
-    is_new = resolved.defaults.source is Source.RELEASE and run.job.edition != 1
-    if is_new and not run.data.loader_ranks and SETTING not in resolved.written and needs_parts(run):
+    is_new = resolved.defaults.source is DefaultsSource.RELEASE and run.job.edition != 1
+    if is_new and not run.data.loader_ranks and LOADER_RANKS not in resolved.written and needs_parts(run):
         raise UserError(
-            f"{SETTING}: is not set, and the file does not give the islands' sizes, so all islands would read the same "
+            f"{LOADER_RANKS}: is not set, and the file does not give the islands' sizes, so all islands would read the same "
             "data from the loader of job.base; set it to the data-parallel ranks of the largest island, or set "
             "data.shared = false if each site has its own data. To join a run that has begun without it, set it to 0 "
             "(docs/guides/own-code.md#split-your-loaders-data)"

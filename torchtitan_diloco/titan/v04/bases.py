@@ -22,12 +22,12 @@ from torchtitan_diloco.config.schema.run import ParallelismConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, is_own, validator_values
 from torchtitan_diloco.titan.v04 import differences
-from torchtitan_diloco.titan.v04 import model as hash_routing
 from torchtitan_diloco.titan.v04.model import (
     DISPATCHERS,
     ModelSpec,
     configs_in,
     restore_flavor,
+    seed_routing_tables,
     set_context_length,
     sharding_options,
 )
@@ -79,7 +79,7 @@ def call_recipe(
         if as_03:
             restore_flavor(ModelSpec(family, flavor, model))
         else:
-            hash_routing.seed_tables(model)
+            seed_routing_tables(model)
         built.append((family, flavor, length))
         return model
 

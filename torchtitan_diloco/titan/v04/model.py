@@ -30,7 +30,7 @@ from torchtitan_diloco.config.schema import run
 from torchtitan_diloco.config.schema.ranges import TEXT_MODELS
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.staging import local
+from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.island.tensors import modules_of_type
 from torchtitan_diloco.outer.spec import HASH_ROUTING
 from torchtitan_diloco.titan.sections import refused_by_torchtitan
@@ -98,7 +98,7 @@ def configs_in(model: Any, kind: Any) -> list[Any]:
 
 def restore_flavor(spec: ModelSpec) -> None:
     """Undo later changes to a family that 0.3 has too, and make hash routing the same on all islands."""
-    seed_tables(spec.model)
+    seed_routing_tables(spec.model)
     if spec.name not in TEXT_MODELS:
         return
     for moe in configs_in(spec, MoE):
@@ -207,15 +207,15 @@ class SeededRouter(DeepSeekV4Router):
                 rows.copy_(scores.topk(self.top_k).indices)
 
 
-def seed_tables(model: Any) -> None:
+def seed_routing_tables(model: Any) -> None:
     """Replace DeepSeek V4's routers in a model's config by `SeededRouter`."""
     for _, moe, *_ in model.traverse(MoE.Config, recurse=True):
         if type(moe.router) is DeepSeekV4Router.Config:
             moe.router = derive(moe.router, SeededRouter.Config)
 
 
-def agreement(model_parts: Iterable[nn.Module]) -> dict[str, str]:
+def routing_agreement(model_parts: Iterable[nn.Module]) -> dict[str, str]:
     """Return a checksum of the hash routing tables for islands to compare, or nothing if the model has none."""
     tables = [router.tid2eid for router in modules_of_type(model_parts, DeepSeekV4Router) if router.hash]
-    data = b"".join(local(table).cpu().numpy().tobytes() for table in tables)
+    data = b"".join(local_shard(table).cpu().numpy().tobytes() for table in tables)
     return {HASH_ROUTING: xxhash.xxh3_64_hexdigest(data)} if tables else {}

@@ -185,7 +185,7 @@ class Engine(TrainingEngine):
     def load_checkpoint(self) -> bool:
         loaded: bool = super().load_checkpoint()
         if hasattr(self.config, "agreement"):  # of an island
-            self.config.agreement |= model.agreement(self.model_parts)
+            self.config.agreement |= model.routing_agreement(self.model_parts)
         return loaded
 
 

@@ -54,7 +54,7 @@ from torchtitan_diloco.net.reachability import (
 )
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.observe.milestone_command import SETTING, runs_at_island
-from torchtitan_diloco.outer.spec import Source
+from torchtitan_diloco.outer.spec import DefaultsSource
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.restarts import min_nodes_problem
 from torchtitan_diloco.slurm.sites.profiles import Profile, site_names
@@ -396,7 +396,7 @@ def hf_export(run: Subject) -> Iterator[str]:
 
 def _may_begin(run: Subject) -> bool:
     """Return whether the run has yet to begin, and one of the checked islands may be its first."""
-    if run.resolved.defaults.source is Source.RUN:
+    if run.resolved.defaults.source is DefaultsSource.RUN:
         return False
     return not run.is_one_island or run.config.lighthouse.first_island in (None, run.config.island.id)
 

@@ -9,7 +9,7 @@ from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 
 
 def can_ask(config: RunConfig) -> bool:
@@ -29,13 +29,13 @@ def with_defaults_of_hub(resolved: Resolved, *, needs_token: bool = True) -> Res
     config = next(filter(can_ask, island_configs(resolved.config)), None)
     if not needs_token and resolved.config.transport.traits.hub_http and resolved.config.transport.urls:
         config = config or resolved.config
-    if config is None or resolved.defaults.source is Source.RUN:
+    if config is None or resolved.defaults.source is DefaultsSource.RUN:
         return resolved
     from torchtitan_diloco.net.hub_commands import fetch_terms  # slow: imports an HTTP client
 
     theirs = RunDefaults()
     with suppress(ConnectionError, UserError, KeyError):  # the checks report a hub that does not answer
-        theirs = RunDefaults(fetch_terms(config)["terms"]["defaults"], Source.RUN)
+        theirs = RunDefaults(fetch_terms(config)["terms"]["defaults"], DefaultsSource.RUN)
     if resolved.defaults.yields_to(theirs):
         return load_again(resolved, theirs)
     return replace(resolved, defaults=resolved.defaults.as_begun()) if theirs.values else resolved

@@ -425,7 +425,7 @@ def _checkpoint_findings(
     before = msgspec.convert(record.settings, RunConfig)
     before.debug.seed = config.debug.seed  # not recorded
     if config.model.hf_fields:
-        fields = hf_config.identity(hf_config.fields_of(config.model))
+        fields = hf_config.transformers_identity(hf_config.fields_of(config.model))
         require_same_model(
             record.identity, {f"model.{name}": value for name, value in fields.items()}, folder
         )

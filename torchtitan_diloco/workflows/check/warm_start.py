@@ -32,8 +32,8 @@ from torchtitan_diloco.titan.checkpoint.initial_tensors import (
     DATA_RESTARTS,
     EMBEDDING,
     HEAD,
-    INDEX,
-    SINGLE,
+    INDEX_FILE,
+    SINGLE_FILE,
     Shapes,
     Unchecked,
     Wanted,
@@ -130,12 +130,12 @@ def _hf_findings(
     if changes:
         yield Finding(changes, "check [model] if that is not intended")
     if (
-        (folder / INDEX).is_file()
-        and safetensors_files(folder) == [folder / SINGLE]
+        (folder / INDEX_FILE).is_file()
+        and safetensors_files(folder) == [folder / SINGLE_FILE]
         and any(folder.glob("*-of-*"))
     ):
         yield Finding(
-            f"{SETTING}: {folder} holds both {SINGLE} and shards, and {SINGLE} is loaded, as in transformers",
+            f"{SETTING}: {folder} holds both {SINGLE_FILE} and shards, and {SINGLE_FILE} is loaded, as in transformers",
             "if the shards are the later save, remove that file",
         )
     if dropped not in changes:

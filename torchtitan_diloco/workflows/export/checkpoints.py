@@ -311,7 +311,7 @@ def _hub_milestones(run: Path, config: RunConfig) -> list[Checkpoint]:
 def _of_milestone(island: int | None, milestone: Milestone) -> Checkpoint:
     outer = _outer(milestone.path)
     if milestone.hub and FROZEN in milestone.hub["spec"]["settings"]:
-        outer[parameters.MARK] = True
+        outer[parameters.WITHOUT_FROZEN] = True
     return Checkpoint(island, milestone.step, milestone.path, milestone.files, outer, milestone)
 
 

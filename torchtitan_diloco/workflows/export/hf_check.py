@@ -13,7 +13,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, Genera
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
-from torchtitan_diloco.titan.hf.building import brief, loaded_config
+from torchtitan_diloco.titan.hf.building import brief_error, loaded_config
 from torchtitan_diloco.workflows.export.tokenizer import backend_of
 
 VERSION = f"transformers {transformers.__version__}"
@@ -77,7 +77,7 @@ def config_difference(folder: Path, length: int, ids: dict[str, Any]) -> str:
             file = "generation_config"
             generation = GenerationConfig.from_pretrained(folder) if ids else None
     except Exception as error:  # noqa: BLE001  (each family validates its config in its own way)
-        return f"{VERSION} rejects {file}.json ({brief(error)})"
+        return f"{VERSION} rejects {file}.json ({brief_error(error)})"
     expected = ids | {"architectures": [name]} | ({"max_position_embeddings": length} if length else {})
     for file, loaded, fields in (("config", config, expected), ("generation_config", generation, ids)):
         for field, value in fields.items():
@@ -93,7 +93,7 @@ def tokenizer_difference(folder: Path, trained: CorpusTokenizer, prefix: Sequenc
             loaded = AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
             difference = _encoding_difference(loaded, trained, prefix)
     except Exception as error:  # noqa: BLE001  (the tokenizers library raises plain Exception)
-        return f"{VERSION} cannot use the tokenizer ({brief(error)})"
+        return f"{VERSION} cannot use the tokenizer ({brief_error(error)})"
     return difference and f"{VERSION} loads the tokenizer as a {type(loaded).__name__}, which {difference}"
 
 

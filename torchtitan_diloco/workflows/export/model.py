@@ -26,18 +26,17 @@ from torchtitan_diloco.data.reading.branches import longest_sequence
 from torchtitan_diloco.data.reading.framing import trains_with_bos
 from torchtitan_diloco.data.tokens.listing import only_token_files
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island import parameters as frozen
-from torchtitan_diloco.island.parameters import canonical_tensors
+from torchtitan_diloco.island.parameters import WITHOUT_FROZEN, canonical_tensors, freeze
 from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
 from torchtitan_diloco.outer.merge.registry import BUFFERS
-from torchtitan_diloco.outer.spec import Identity, changed, identity_in
+from torchtitan_diloco.outer.spec import Identity, identity_differences, identity_in
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.store.commit_marker import broken
 from torchtitan_diloco.store.dcp_metadata import RepeatedReader
 from torchtitan_diloco.store.model_record import BOS, LONGEST_SEQUENCE, ModelRecord
 from torchtitan_diloco.titan.api import ComplexRoPE, CosSinRoPE, Module
-from torchtitan_diloco.titan.checkpoint.warm_start import some, unknown_to_hf
+from torchtitan_diloco.titan.checkpoint.warm_start import first_and_count, unknown_to_hf
 from torchtitan_diloco.titan.model.identity import architecture, tokenizer_identity
 from torchtitan_diloco.titan.model.scoring import build_model
 from torchtitan_diloco.titan.model.shape import shape_of
@@ -69,7 +68,7 @@ class BlankModel:
         self._has_integers = not all(
             t.is_floating_point() for t in self._model.state_dict().values() if torch.is_tensor(t)
         )
-        self.frozen = frozen.freeze([self._model], config.model.freeze)
+        self.frozen = freeze([self._model], config.model.freeze)
         parameters = list(canonical_tensors([self._model]))
         self.specs = [TensorSpec(name, tuple(tensor.shape), tensor.dtype) for name, tensor in parameters]
         """The parameters by their canonical names."""
@@ -116,7 +115,7 @@ class BlankModel:
                 f"RUN: {first_names(names, 3)} cannot be read, because get_extra_state or a state-dict hook of the model "
                 "in job.base makes it; load the island's checkpoint with TorchTitan instead"
             )
-        omitted = self.frozen if frozen.MARK in checkpoint.outer else set()
+        omitted = self.frozen if WITHOUT_FROZEN in checkpoint.outer else set()
         partial = omitted or self._has_integers  # anchors hold floating-point tensors only
         whole = checkpoint.with_model() if partial else checkpoint
         if (partial or not checkpoint.anchors) and (damage := broken(whole.folder, whole.files, whole.files)):
@@ -227,7 +226,9 @@ class TrainedModel:
         identity = record.identity if record else identity_in(hub["spec"]["settings"]) if hub else {}
         config = trained_config(record, checkpoint.folder, given) if record else given
         model = BlankModel(config)
-        if identity and (names := changed(identity, now := architecture(model.spec) | tokenizer_of(config))):
+        if identity and (
+            names := identity_differences(identity, now := architecture(model.spec) | tokenizer_of(config))
+        ):
             remedy = (
                 f'restore the code of the model (job.base = "{config.job.base}") and the TorchTitan version that trained it'
                 if record and record.settings
@@ -305,7 +306,9 @@ class TrainedModel:
             raise NotForTransformers("this model has no state_dict_adapter")
         parameters, buffers = self.model.without_hf_name()
         if lost := parameters or [name for name in buffers if BUFFERS not in name]:
-            raise NotForTransformers(f"TorchTitan has no Hugging Face name for {some(lost)} of this model")
+            raise NotForTransformers(
+                f"TorchTitan has no Hugging Face name for {first_and_count(lost)} of this model"
+            )
         if buffers:
             raise NotForTransformers(
                 "this family has no routing bias in transformers, which would send tokens to other experts",
@@ -327,7 +330,7 @@ class TrainedModel:
             sizes = {key: getattr(shape, key) for key in ("name", "n_layers", "vocab_size", *SHAPE_KEYS)}
             standard = BlankModel(RunConfig(model=ModelConfig(**sizes)))
             mine = architecture(replace(self.model.spec, name=shape.name, model=self.model.architecture))
-            names += changed(mine, architecture(standard.spec))
+            names += identity_differences(mine, architecture(standard.spec))
             names += [] if names else self.model.differing_parts(standard)
         return sorted(names)
 
@@ -338,7 +341,7 @@ class TrainedModel:
         now = tokenizer_of(given)
         with suppress(UserError):  # the given model is not used, so it need not be valid
             now |= architecture(BlankModel(given).spec)
-        if not (names := changed(self.identity, now)):
+        if not (names := identity_differences(self.identity, now)):
             return []
         return [
             f"the trained model is used, not the configuration's: {describe_changes(names, self.identity, now)}"

@@ -134,7 +134,7 @@ def format_of(text: str, text_key: str) -> InputFormat:
     for file in files:
         if not file.is_file():
             raise UserError(f"--text: there is no file or folder {file}")
-    others = [file for file in files if format_suffix(file) != documents.SUFFIX]
+    others = [file for file in files if format_suffix(file) != documents.NOTEBOOK_SUFFIX]
     if not others:
         return "file"
     largest = max(others, key=lambda file: (not METADATA.fullmatch(file.name), file.stat().st_size))

@@ -16,9 +16,9 @@ from torchtitan_diloco.workflows.plan.model_size import known_shape
 from torchtitan_diloco.workflows.plan.resources import (
     LESS_GPU_MEMORY,
     Bytes,
-    capacity,
+    gpu_capacity,
     gpu_memory,
-    unverified,
+    unverified_features,
 )
 from torchtitan_diloco.workflows.plan.scenario import LEAST_STEP_S, LESS_TRAFFIC, Island, Scenario
 from torchtitan_diloco.workflows.plan.shares import Share, SourceUse, share_warnings, shares
@@ -142,7 +142,7 @@ def estimate(scenario: Scenario) -> Estimate:
                 host_memory=resources.job_memory(island.job, parameters),
                 disk=resources.island_disk(island.config, parameters, island.job.nodes * island.job.ranks),
                 gpu_memory=gpu,
-                gpu_capacity=capacity(island.job.site),
+                gpu_capacity=gpu_capacity(island.job.site),
                 fits_gpu=fits_gpu(island, parameters),
                 checkpoint_bytes=saving.nbytes,
                 save_period_s=round_s / saving.count if saving.count else 0.0,
@@ -206,10 +206,10 @@ def _gpu_memory(island: Island, parameters: int) -> Bytes:
 
 def fits_gpu(island: Island, parameters: int) -> bool | None:
     """Return whether the island fits its site's GPUs, or None if that is uncertain."""
-    limit, needed = capacity(island.job.site), _gpu_memory(island, parameters)
+    limit, needed = gpu_capacity(island.job.site), _gpu_memory(island, parameters)
     if limit and sum(needed.values()) > limit:
         return False
-    is_modelled = "activations" in needed and not unverified(island.config)
+    is_modelled = "activations" in needed and not unverified_features(island.config)
     return True if limit and is_modelled else None
 
 
@@ -275,7 +275,9 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
         yield "the model is taken for a Llama of the same sizes, without attention windows"
     elif known_shape(scenario.config) is None:
         yield "GPU memory counts only the sharded state, since this model's activations are not modelled"
-    if features := sorted({name for island in scenario.islands for name in unverified(island.config)}):
+    if features := sorted(
+        {name for island in scenario.islands for name in unverified_features(island.config)}
+    ):
         yield f"GPU memory may be underestimated with {' and '.join(features)}"
     if sync.traits.has_slots and not sync.traits.outer_loop:
         yield f'semi_sync.method = "{sync.method}" is modelled as DiLoCo'

@@ -43,7 +43,9 @@ def known_shape(config: RunConfig) -> Shape | None:
 def approximate_shape(config: RunConfig) -> Shape | None:
     """Like `known_shape`, but take a model of ``transformers`` for a Llama of its sizes, which is enough for estimates."""
     return (
-        hf_config.shape(hf_config.fields_of(config.model)) if config.model.hf_fields else known_shape(config)
+        hf_config.transformers_shape(hf_config.fields_of(config.model))
+        if config.model.hf_fields
+        else known_shape(config)
     )
 
 

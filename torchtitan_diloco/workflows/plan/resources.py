@@ -40,7 +40,7 @@ STRUCTURED_LOG = 8e3
 """Growth of TorchTitan's structured logs for each step and rank."""
 LESS_MEMORY = 'raise semi_sync.fragments, or use several nodes with island.gateways = "per_node"'
 
-RUNTIME = 3e9
+GPU_RUNTIME = 3e9
 """Allowance for the CUDA context, NCCL's buffers and kernel workspaces."""
 FRAGMENTATION = 0.1
 """Allowance for the caching allocator, as a share of the tensors."""
@@ -266,7 +266,7 @@ def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     if rebases and fragments > 1 and not config.training.enable_cpu_offload:
         shard = DTYPE_BYTES[config.training.dtype] * shard_size(config, parameters, world)
         items["fragments being exchanged"] = shard * min(KEPT_FRAGMENTS / fragments, 0.5)
-    return items | {"runtime and allocator": RUNTIME + FRAGMENTATION * sum(items.values())}
+    return items | {"runtime and allocator": GPU_RUNTIME + FRAGMENTATION * sum(items.values())}
 
 
 def tensor_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
@@ -324,13 +324,13 @@ def _saved_per_token(shape: Shape, mode: str) -> int:
     return (4 + 2 * shape.top_k) * shape.dim + attention + norms + 4 * shape.ffn_dim * (shape.top_k or 1)
 
 
-def capacity(site: Site) -> float | None:
+def gpu_capacity(site: Site) -> float | None:
     """Return the memory that the profile's ``gpu`` names, or None."""
     named = re.search(r"(\d+(?:\.\d+)?) ?Gi?B", site.gpu, re.IGNORECASE)
     return float(named[1]) * 1e9 if named else None
 
 
-def unverified(config: RunConfig) -> list[str]:
+def unverified_features(config: RunConfig) -> list[str]:
     """Name the features in use for which the estimate is too low, or has not been compared with the memory tracker."""
     degrees, shape = config.parallelism, approximate_shape(config)
     used = {

@@ -30,7 +30,7 @@ from torchtitan_diloco.workflows.plan.resources import Bytes
 from torchtitan_diloco.workflows.plan.scenario import Scenario, per_island
 from torchtitan_diloco.workflows.plan.shares import training_tokens
 
-MARGIN = 1.25
+SHARE_MARGIN = 1.25
 """A site stores this many times the text that it is expected to read."""
 LEAST_MARGIN = 1.1
 """What must be left of the margin once a share is rounded to whole parts."""
@@ -149,7 +149,7 @@ def _stored_bytes(path: str) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Proposal:
+class ShareProposal:
     """The ``share`` of the source at ``path`` for an island, its ``bytes`` at the site, and the ``current`` share."""
 
     island: int
@@ -166,14 +166,14 @@ def side_by_side(reads: Sequence[float], corpus: float, division: Division | Non
     ``division``, a share grows until its whole parts are large enough, which matters for a corpus of few files.
     """
     total = sum(reads)
-    widths = [MARGIN * PERCENTILES * read / max(corpus, total) for read in reads]
+    widths = [SHARE_MARGIN * PERCENTILES * read / max(corpus, total) for read in reads]
     squeeze = PERCENTILES / max(PERCENTILES, sum(widths))
     shares = []
     grown = 0  # by which the earlier shares push this one on, if the corpus has room
     for number, width in enumerate(widths):
         first = round(squeeze * sum(widths[:number])) + (grown if squeeze == 1 else 0)
         count = max(2, math.ceil(width))  # one percentile may fall between two parts
-        least = width * LEAST_MARGIN / MARGIN
+        least = width * LEAST_MARGIN / SHARE_MARGIN
         while (
             division and count < PERCENTILES and _filled_percentiles(division, _share(first, count)) < least
         ):
@@ -203,7 +203,7 @@ def _expected_tokens(plan: Estimate, queued: Sequence[float]) -> list[float]:
     return [total * rate / sum(rates) for rate in rates]
 
 
-def propose(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) -> list[Proposal]:
+def propose_shares(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) -> list[ShareProposal]:
     """Propose shares by source, then by island, from the tokens that each island is expected to read. Raises UserError.
 
     A corpus that is not on this machine is taken to last for exactly one epoch. There are none unless all islands list
@@ -232,11 +232,11 @@ def propose(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) ->
         shares = side_by_side(reads, known[path] or sum(reads), division)
         for island, table, share in zip(plan.islands, tables, shares, strict=True):
             stored = _corpus_bytes(config, path, share, sum(reads))
-            proposals.append(Proposal(island.id, table.path, share, stored, table.share))
+            proposals.append(ShareProposal(island.id, table.path, share, stored, table.share))
     return proposals
 
 
-def share_lines(proposals: Sequence[Proposal], *, always: bool) -> Iterator[str]:
+def share_lines(proposals: Sequence[ShareProposal], *, always: bool) -> Iterator[str]:
     """Yield the proposals, if ``always`` or if the run has divided or large corpora."""
     if (
         always

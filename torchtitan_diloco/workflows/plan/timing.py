@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from torchtitan_diloco.config.state_size import FLOAT32, checkpoint_size, inner_state, outer_state
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.config.validation.outer_step import SPARSE
-from torchtitan_diloco.outer.slots import GAIN, longest_gap
+from torchtitan_diloco.outer.slots import CATCH_UP_RATIO, longest_gap
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.workflows.plan import resources
 from torchtitan_diloco.workflows.plan.links import codec_bytes, fragment_count, traffic
@@ -275,11 +275,11 @@ def rejoin_s(scenario: Scenario, island: Island, timing: Timing | None = None, l
 
     def paced_s(own_s: float) -> float:
         """Return the sync interval while the joiner takes ``own_s`` for the bytes of one interval's results."""
-        return min(max(GAIN * own_s, shortest_s), longest_s)
+        return min(max(CATCH_UP_RATIO * own_s, shortest_s), longest_s)
 
     hub_rate = min(limits[HUB_BANDWIDTH], limits[HUB_THROUGHPUT])
     # The joiner gets what the others' results leave of the hub's link, and at least an equal share.
-    left = hub_rate - others * results / paced_s(results / hub_rate * (1 + others / GAIN))
+    left = hub_rate - others * results / paced_s(results / hub_rate * (1 + others / CATCH_UP_RATIO))
     rate = min(*limits.values(), max(left, hub_rate / (others + 1)))
     state_s = state_bytes / rate
     overlapped_s = load_s if island.config.transport.kind == "hub" else 0.0

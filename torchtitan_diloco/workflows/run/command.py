@@ -113,7 +113,7 @@ def visible_gpus(environment: Mapping[str, str]) -> Gpus:
     return Gpus(tuple(map(str, range(int(asked.stdout.split()[-1])))))
 
 
-def divide(gpus: Gpus, ranks: Mapping[int, int], *, may_share: bool = True) -> dict[int, Gpus]:
+def divide_gpus(gpus: Gpus, ranks: Mapping[int, int], *, may_share: bool = True) -> dict[int, Gpus]:
     """Give each island one GPU per rank. Islands share GPUs if there are too few.
 
     Raises UserError if two ranks of one NCCL group would share a GPU, which NCCL refuses.
@@ -129,7 +129,7 @@ def divide(gpus: Gpus, ranks: Mapping[int, int], *, may_share: bool = True) -> d
     return {island: Gpus(tuple(islice(names, count)), gpus.variables) for island, count in ranks.items()}
 
 
-def describe(shares: Mapping[int, Gpus]) -> str:
+def describe_gpus(shares: Mapping[int, Gpus]) -> str:
     """Return a line that names each island's GPUs; "" on a CPU."""
     names = [name for share in shares.values() for name in share.names]
     listed = "; ".join(f"island {island} on {','.join(share.names)}" for island, share in shares.items())

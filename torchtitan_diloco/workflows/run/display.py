@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import describe
+from torchtitan_diloco.observe.figures import describe_held_out_loss
 from torchtitan_diloco.observe.reading import Agreement, anchors
 from torchtitan_diloco.observe.summary.folder import IslandLog, RunFolder, read_folders
 from torchtitan_diloco.observe.summary.model import Run, Summary
@@ -237,7 +237,9 @@ def _alerts(run: Run) -> list[Alert]:
 
 def _held_out_lines(islands: Sequence[Island]) -> list[str]:
     """Describe the latest validations: in one line if they agree, otherwise per island."""
-    results = {i.number: describe(*i.figures.validation) for i in islands if i.figures.validation}
+    results = {
+        i.number: describe_held_out_loss(*i.figures.validation) for i in islands if i.figures.validation
+    }
     distinct = set(results.values())
     return list(distinct) if len(distinct) == 1 else [f"island {i}: {text}" for i, text in results.items()]
 

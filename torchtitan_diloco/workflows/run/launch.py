@@ -33,7 +33,7 @@ from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.observe.views.alerts import Alert, has_diverged
 from torchtitan_diloco.observe.views.states import is_finished
 from torchtitan_diloco.outer.slots import own_steps
-from torchtitan_diloco.outer.spec import RunDefaults, Source
+from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.folder import (
     HubPaths,
     IslandPaths,
@@ -43,7 +43,7 @@ from torchtitan_diloco.store.folder import (
     island_name,
 )
 from torchtitan_diloco.store.hub_state import set_aside
-from torchtitan_diloco.store.milestones import failure_in, forget_command
+from torchtitan_diloco.store.milestones import command_failure_in, forget_command
 from torchtitan_diloco.store.rollbacks import requested_rollbacks
 from torchtitan_diloco.util.network import is_loopback, split_address
 from torchtitan_diloco.util.process import adopt_orphans, children_of
@@ -53,8 +53,8 @@ from torchtitan_diloco.workflows.run.command import (
     RUN_ID,
     Gpus,
     Launch,
-    describe,
-    divide,
+    describe_gpus,
+    divide_gpus,
     torchrun_command,
     trainer_environment,
     visible_gpus,
@@ -77,7 +77,7 @@ from torchtitan_diloco.workflows.run.supervisor import (
     LoggedChild,
     Phase,
     Supervisor,
-    sweep,
+    kill_descendants,
 )
 
 DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
@@ -106,7 +106,7 @@ class Request:
     @property
     def has_begun(self) -> bool:
         """Whether ``config`` has the defaults of a stored run."""
-        return self.resolved is not None and self.resolved.defaults.source is Source.RUN
+        return self.resolved is not None and self.resolved.defaults.source is DefaultsSource.RUN
 
     def as_new_run(self) -> "Request":
         """Return the request with the defaults of a new run. Raises ConfigError."""
@@ -195,7 +195,9 @@ def launch(request: Request, edges: Dependencies) -> int:
     callers_children = children_of(os.getpid())
     stop.check()
     findings.require_no_errors(request.check(findings.RUN.only_stopping()))
-    gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
+    gpus = divide_gpus(
+        visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl"
+    )
     rendezvous = rendezvous_of(config)
     if rendezvous is not None:
         rendezvous.check()
@@ -218,11 +220,11 @@ def launch(request: Request, edges: Dependencies) -> int:
     try:
         with folder.restored_if_refused() if decision.plan is Plan.CONTINUE else nullcontext():
             run_id = _prepare_folder(folder, request, decision, data, edges.console)
-            if line := describe(gpus):
+            if line := describe_gpus(gpus):
                 say(edges.console, line)
             return _supervise(folder.path, request, run_id, edges, gpus)
     finally:
-        sweep(spared=callers_children)
+        kill_descendants(spared=callers_children)
         folder.close()
 
 
@@ -387,7 +389,7 @@ def _supervise(
         if finish is not None and not edges.stop.count:
             view.tell(f"waiting for milestones.command, whose output is in {MilestonesPaths(place).log}")
             finish(lambda: edges.stop.count)
-            if failure := failure_in(place):
+            if failure := command_failure_in(place):
                 view.tell(failure)
     agreement = anchor_agreement({island.number: island.figures for island in islands})
     print_closing(console, islands, agreement, folder)

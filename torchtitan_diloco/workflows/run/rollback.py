@@ -12,7 +12,13 @@ from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.data.auditing.history import committed_positions, surviving
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.net.hub_commands import CANNOT_SKIP, History, RollbackRequest, Target, ask_lighthouse
+from torchtitan_diloco.net.hub_commands import (
+    CANNOT_SKIP,
+    RollbackHistory,
+    RollbackRequest,
+    RollbackTarget,
+    ask_lighthouse,
+)
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.rollback import (
@@ -101,16 +107,16 @@ class LocalRollback:
         rollbacks = (*self._rollbacks, *self._heard)
         return [(one, kind) for one, kind in self._found if not one.is_discarded_by(rollbacks)]
 
-    def history(self) -> History:
+    def history(self) -> RollbackHistory:
         found = [
-            (Target.of(one.step, one.outer, kind, one.files), incomplete(one.path, one.files))
+            (RollbackTarget.of(one.step, one.outer, kind, one.files), incomplete(one.path, one.files))
             for one, kind in self._surviving()
         ]
         remedy = (
             f"{self._run} holds no usable checkpoint or milestone; give another site's run folder, the hub's URL, or "
             "the run's TOML file if checkpoint.folder lies elsewhere"
         )
-        return History.of(found, (*self._rollbacks, *self._heard), remedy)
+        return RollbackHistory.of(found, (*self._rollbacks, *self._heard), remedy)
 
     def roll_back(self, request: RollbackRequest) -> None:
         """Publish the request, with the first intact snapshot of the step."""

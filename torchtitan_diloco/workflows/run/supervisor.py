@@ -97,7 +97,7 @@ class LoggedChild(Child):
             return False
 
 
-def sweep(spared: Collection[psutil.Process] = ()) -> None:
+def kill_descendants(spared: Collection[psutil.Process] = ()) -> None:
     """SIGKILL every descendant that is left when the launcher ends, except the ``spared`` children and their descendants."""
     left = [child for child in children_of(os.getpid()) if child not in spared]
     kill_all([process for child in left for process in (child, *children_of(child.pid, recursive=True))])

@@ -29,7 +29,7 @@ def test_slots_are_given_up_once_the_time_is_over_and_it_is_reported_for_whom_it
 def test_a_leave_notification_that_nobody_takes_holds_nobody_up(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(connection, "GOODBYE_S", 0.05)
+    monkeypatch.setattr(connection, "LEAVE_TIMEOUT_S", 0.05)
     over = threading.Event()
     connection.notify_leave(over.wait, "the hub at http://hub:1")
     assert "leave notification timed out: waited 0.05 s for the hub at http://hub:1" in caplog.text

@@ -33,8 +33,8 @@ class Rank:
 @pytest.mark.ci
 @pytest.mark.parametrize("victim", [1, 2])
 def test_the_gateway_detects_a_stalled_rank(victim: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group, "BEAT_S", 0.05)
-    monkeypatch.setattr(group, "MISSED", 20)
+    monkeypatch.setattr(group, "RANK_HEARTBEAT_S", 0.05)
+    monkeypatch.setattr(group, "MISSED_HEARTBEATS", 20)
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     ranks = [Rank(server.port, number) for number in range(SIZE)]
     gateway = ranks[0].heartbeat
@@ -56,7 +56,7 @@ def test_the_gateway_detects_a_stalled_rank(victim: int, monkeypatch: pytest.Mon
 def test_a_rank_whose_heartbeat_thread_has_failed_does_not_count_as_stalled(
     victim: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group, "BEAT_S", 0.01)
+    monkeypatch.setattr(group, "RANK_HEARTBEAT_S", 0.01)
     store = dist.HashStore()
     ranks = [RankHeartbeat(number, 2, store) for number in range(2)]
     ranks[victim]._read = ranks[victim]._write = lambda: {}["lost"]

@@ -7,7 +7,7 @@ import torch
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.kernels.tiles import PIECE, SMALL, LazyTiles, spread
+from torchtitan_diloco.outer.kernels.tiles import MIN_SPREAD_VALUES, PIECE, LazyTiles, spread
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
@@ -23,12 +23,14 @@ def three_threads():
 
 def test_items_run_at_once_on_one_torch_thread_each_and_keep_their_order():
     together = threading.Barrier(3, timeout=HANG_S)
-    found = spread(lambda i: (i, together.wait() >= 0, torch.get_num_threads()), range(6), SMALL)
+    found = spread(lambda i: (i, together.wait() >= 0, torch.get_num_threads()), range(6), MIN_SPREAD_VALUES)
     assert found == [(i, True, 1) for i in range(6)] and torch.get_num_threads() == 3
 
 
 def test_little_work_stays_on_the_calling_thread():
-    assert set(spread(lambda _: threading.get_ident(), range(6), SMALL - 1)) == {threading.get_ident()}
+    assert set(spread(lambda _: threading.get_ident(), range(6), MIN_SPREAD_VALUES - 1)) == {
+        threading.get_ident()
+    }
 
 
 def lazy(values, failing=None):

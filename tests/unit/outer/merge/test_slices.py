@@ -8,20 +8,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from torchtitan_diloco.outer.codec import SlicedPlan, make_codec, noise_seed
-from torchtitan_diloco.outer.merge.merger import Division, count_for, cut, owners
+from torchtitan_diloco.outer.merge.merger import Division, cut_slices, slice_count, slice_owners
 
 CODECS = ["fp32", "bf16", "int8", "int4", "fp4_e3m0", "topk"]
 
 
 def test_up_to_four_initial_members_cut_nothing() -> None:
-    assert [count_for(islands) for islands in range(1, 8)] == [1, 1, 1, 1, 5, 6, 7]
+    assert [slice_count(islands) for islands in range(1, 8)] == [1, 1, 1, 1, 5, 6, 7]
 
 
 @given(st.integers(0, 5000), st.sampled_from([1, 2, 64, 4096]), st.integers(1, 12))
 def test_slices_cover_a_fragment_without_gaps_at_multiples_of_the_unit(
     numel: int, unit: int, count: int
 ) -> None:
-    ranges = cut(numel, unit, count)
+    ranges = cut_slices(numel, unit, count)
     assert len(ranges) == count and ranges[0][0] == 0 and ranges[-1][1] == numel
     for (_, stop), (start, _) in pairwise(ranges):
         assert stop == start and (start % unit == 0 or start == numel)
@@ -30,17 +30,17 @@ def test_slices_cover_a_fragment_without_gaps_at_multiples_of_the_unit(
 
 
 def test_an_island_that_is_away_moves_its_own_slice_only() -> None:
-    assert owners([0, 1, 2, 3, 4, 5], 6) == (0, 1, 2, 3, 4, 5)
-    assert owners([0, 1, 3, 4, 5], 6) == (0, 1, 0, 3, 4, 5)
-    assert owners([1, 2, 3, 4, 5, 7], 6) == (1, 1, 2, 3, 4, 5)
-    assert owners([0, 1, 2, 3, 4, 5, 9], 6) == (0, 1, 2, 3, 4, 5)  # whoever came later owns none
+    assert slice_owners([0, 1, 2, 3, 4, 5], 6) == (0, 1, 2, 3, 4, 5)
+    assert slice_owners([0, 1, 3, 4, 5], 6) == (0, 1, 0, 3, 4, 5)
+    assert slice_owners([1, 2, 3, 4, 5, 7], 6) == (1, 1, 2, 3, 4, 5)
+    assert slice_owners([0, 1, 2, 3, 4, 5, 9], 6) == (0, 1, 2, 3, 4, 5)  # whoever came later owns none
 
 
 @given(st.sets(st.integers(0, 20), min_size=1), st.integers(1, 12))
 def test_every_slice_has_one_owner_among_the_members_and_the_load_is_even(
     members: set[int], count: int
 ) -> None:
-    found = owners(sorted(members), count)
+    found = slice_owners(sorted(members), count)
     assert len(found) == count and set(found) <= members
     away = sum(j not in members for j in range(count))
     assert max(found.count(i) for i in members) <= 1 + -(-away // len(members))
@@ -74,10 +74,10 @@ def test_cutting_changes_no_value_whatever_the_codec(wire: str, numel: int, roun
     uncut = codec.prepare(numel)
     whole, sum_of_two, total = encoded(uncut, values, seed), *torch.empty(2, numel)
     uncut.weighted_sum([whole[0], whole[0]], [0.3, 0.7], sum_of_two)
-    single = encoded(SlicedPlan(codec, cut(numel, codec.unit, 1)), values, seed)
+    single = encoded(SlicedPlan(codec, cut_slices(numel, codec.unit, 1)), values, seed)
     assert all(torch.equal(a, b) for a, b in zip(whole, single, strict=True))
     for count in (5, 7):
-        plan = SlicedPlan(codec, cut(numel, codec.unit, count))
+        plan = SlicedPlan(codec, cut_slices(numel, codec.unit, count))
         buffer, out, error = encoded(plan, values, seed)
         assert buffer.numel() == codec.nbytes(numel)
         assert torch.equal(out, whole[1]) and torch.equal(error, whole[2])
@@ -91,7 +91,7 @@ def test_cutting_changes_no_value_whatever_the_codec(wire: str, numel: int, roun
 
 def test_tensors_of_another_length_are_refused() -> None:
     codec = make_codec("int8", rounding="stochastic")
-    plan = SlicedPlan(codec, cut(1000, codec.unit, 5))
+    plan = SlicedPlan(codec, cut_slices(1000, codec.unit, 5))
     buffer, values = torch.empty(plan.nbytes, dtype=torch.uint8), torch.zeros(1000)
     for call in (
         lambda: plan.encode(torch.zeros(1001), buffer, 1),

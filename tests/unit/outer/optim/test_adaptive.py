@@ -17,7 +17,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.optim.schedule import FADE_SETTING, SETTING, HeaviestDelta
+from torchtitan_diloco.outer.optim.schedule import ADAPTIVE_SETTING, FADE_SETTING, HeaviestDelta
 from torchtitan_diloco.outer.quorum import weights
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
@@ -66,7 +66,7 @@ def test_both_kernels_give_the_bits_of_the_formula(form, monkeypatch):
 
 
 def test_a_transport_that_omits_the_weights_fails_by_name():
-    with pytest.raises(ValueError, match=SETTING):
+    with pytest.raises(ValueError, match=ADAPTIVE_SETTING):
         state_of().outer_step(0, 0)(Merged.of(torch.ones(1000)))
 
 
@@ -112,15 +112,15 @@ def test_the_hub_and_the_islands_follow_a_longer_fade(method, tmp_path):
 @pytest.mark.parametrize("ratio", [0, 1.5])
 def test_files_and_the_hub_refuse_a_fade_out_of_range(ratio):
     with pytest.raises(UserError, match=f"{FADE_SETTING}.*greater than 0 and at most 1"):
-        load_config(QUICKSTART, [f"--{SETTING}", f"--{FADE_SETTING}={ratio}"])
-    settings = settings_of(1, CodecConfig(), 8) | {SETTING: True, FADE_SETTING: ratio}
+        load_config(QUICKSTART, [f"--{ADAPTIVE_SETTING}", f"--{FADE_SETTING}={ratio}"])
+    settings = settings_of(1, CodecConfig(), 8) | {ADAPTIVE_SETTING: True, FADE_SETTING: ratio}
     with pytest.raises(ValueError, match=FADE_SETTING):
         RunSpec.from_json(RunSpec.of(RUN, settings, fragments_of((10,)), False).to_json())
 
 
 def test_a_fade_without_the_adaptive_step_is_not_ignored_silently():
-    notes = load_config(QUICKSTART, [f"--{FADE_SETTING}=0.5", f"--{SETTING}=false"]).notes
-    assert any(f"{FADE_SETTING}: has no effect without {SETTING}" in note for note in notes)
+    notes = load_config(QUICKSTART, [f"--{FADE_SETTING}=0.5", f"--{ADAPTIVE_SETTING}=false"]).notes
+    assert any(f"{FADE_SETTING}: has no effect without {ADAPTIVE_SETTING}" in note for note in notes)
 
 
 @pytest.mark.parametrize("max_staleness", [8, 32])
@@ -163,8 +163,8 @@ def test_a_run_without_the_setting_sends_nothing_new(tmp_path):
     ],
 )
 def test_a_setting_that_the_adaptive_step_would_ignore_is_refused(key, value):
-    with pytest.raises(UserError, match=f"{SETTING}.*semi_sync.{key}"):
-        load_config(QUICKSTART, [f"--{SETTING}", f"--semi_sync.{key}", value])
+    with pytest.raises(UserError, match=f"{ADAPTIVE_SETTING}.*semi_sync.{key}"):
+        load_config(QUICKSTART, [f"--{ADAPTIVE_SETTING}", f"--semi_sync.{key}", value])
 
 
 def test_the_setting_alone_brings_its_own_rate_and_momentum(tmp_path):
@@ -174,7 +174,7 @@ def test_the_setting_alone_brings_its_own_rate_and_momentum(tmp_path):
     assert outer("--semi_sync.outer.lr", "1") == OuterConfig(
         adaptive=True, lr=1.0, momentum=0.5, fade_ratio=0.5
     )
-    assert outer(f"--{SETTING}=false") == OuterConfig(momentum=0.5)
+    assert outer(f"--{ADAPTIVE_SETTING}=false") == OuterConfig(momentum=0.5)
     notes = load_config(file, ["--semi_sync.outer.momentum", "0.9"]).notes
-    assert any(f"is high for {SETTING}" in note for note in notes)
+    assert any(f"is high for {ADAPTIVE_SETTING}" in note for note in notes)
     assert any('use "mean"' in note for note in load_config(file, ["--semi_sync.merge.method", "rda"]).notes)

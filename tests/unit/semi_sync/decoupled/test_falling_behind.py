@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 from tests.helpers.hub_requests import fresh_state
 from torchtitan_diloco.exchange.hub_client.follower import Follower
-from torchtitan_diloco.exchange.hub_client.state_transfer import MEASURED, StateTransfer
+from torchtitan_diloco.exchange.hub_client.state_transfer import TIMED_RESULTS, StateTransfer
 from torchtitan_diloco.net.hub_protocol import StateOffer
 from torchtitan_diloco.semi_sync.methods.decoupled import uplink
 
@@ -17,7 +17,7 @@ def test_slow_outer_steps_cause_one_state_download_until_the_island_is_level(mon
     transfer._downloader.take = download = Mock(return_value=1)
     log = transfer.log
     log.apply = Mock()
-    log._timed = MEASURED
+    log._timed = TIMED_RESULTS
     log._download.add(1e-6)
     log._outer_step.add(100.0)
     source = Mock(log=log, reload=transfer.reload)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.slurm.sites.profiles import CONFIDENCE, SHIPPED, load_site, site_here
-from torchtitan_diloco.util.units import seconds
+from torchtitan_diloco.util.units import slurm_seconds
 
 DEEP = ("marenostrum", "leonardo", "jupiter", "lumi")
 OTHERS = (
@@ -28,7 +28,7 @@ def test_every_value_has_a_confidence_and_a_month(name: str) -> None:
         assert site.cpus_per_task % site.gpus_per_node == 0
     if site.queues and (site.partition or site.qos):
         usual = [q for q in site.queues if q.partition in ("", site.partition) and q.qos == site.qos]
-        assert any(seconds(q.max_time) for q in usual)
+        assert any(slurm_seconds(q.max_time) for q in usual)
     assert (site.network == "proxy") == bool(site.proxy)
     if site.network in ("login", "closed"):
         assert site.offline

@@ -12,7 +12,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import UNFINISHED, StepPaths
 from torchtitan_diloco.store.outer_state import read_outer, write_outer
 from torchtitan_diloco.titan.checkpoint.saving import Ranks
-from torchtitan_diloco.titan.checkpoint.selection import Choice, choose
+from torchtitan_diloco.titan.checkpoint.selection import Choice, choose_checkpoint
 
 
 def truncate(file: Path) -> None:
@@ -66,7 +66,7 @@ def saved(island: Path, tmp_path: Path) -> Path:
 
 def chosen(folder: Path, load_step: int = -1, required: bool = False) -> Choice:
     asked = {"load_step": load_step, "exclude_from_loading": []}
-    return choose(folder, asked, required, Ranks(), delete=shutil.rmtree)
+    return choose_checkpoint(folder, asked, required, Ranks(), delete=shutil.rmtree)
 
 
 def test_the_newest_is_taken(saved: Path) -> None:

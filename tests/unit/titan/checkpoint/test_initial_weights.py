@@ -27,8 +27,8 @@ from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.checkpoint.initial_tensors import (
-    INDEX,
-    SINGLE,
+    INDEX_FILE,
+    SINGLE_FILE,
     Wanted,
     match_safetensors,
     unquantized_release,
@@ -65,7 +65,7 @@ def save(folder, *, kind="llama", seed=0, tied=False, dtype=torch.float32, shard
 
 
 def rewrite(folder: Path, change: Callable[[Tensors], Tensors]) -> None:
-    save_file(change(load_file(folder / SINGLE)), folder / SINGLE, metadata={"format": "pt"})
+    save_file(change(load_file(folder / SINGLE_FILE)), folder / SINGLE_FILE, metadata={"format": "pt"})
 
 
 def set_fields(folder: Path, **fields) -> None:
@@ -77,7 +77,7 @@ def add_stale(folder: Path, *names: str) -> None:
     """Add the tensors of another model under each of the names."""
     save(folder.parent / "stale", seed=1)
     for name in names:
-        shutil.copy(folder.parent / "stale" / SINGLE, folder / name)
+        shutil.copy(folder.parent / "stale" / SINGLE_FILE, folder / name)
 
 
 def stale_shards(folder):
@@ -87,7 +87,7 @@ def stale_shards(folder):
 
 def single_file_beside_an_index(folder):
     save(folder, sharded=True)
-    add_stale(folder, SINGLE)
+    add_stale(folder, SINGLE_FILE)
 
 
 def file_named_by_the_config(folder):
@@ -151,12 +151,14 @@ def broken(change: Callable[[Path], object], **options) -> Callable[[Path], None
 
 def index_of_one_file(folder):
     save(folder)
-    (folder / INDEX).write_text(json.dumps({"weight_map": dict.fromkeys(load_file(folder / SINGLE), SINGLE)}))
+    (folder / INDEX_FILE).write_text(
+        json.dumps({"weight_map": dict.fromkeys(load_file(folder / SINGLE_FILE), SINGLE_FILE)})
+    )
 
 
 def two_saves_without_an_index(folder):
     stale_shards(folder)
-    (folder / INDEX).unlink()
+    (folder / INDEX_FILE).unlink()
 
 
 LOADED = {
@@ -182,12 +184,18 @@ REFUSED = {
         broken(lambda f: os.truncate(f / SHARD, 5000), sharded=True),
         rf"{SHARD} is damaged \(it has 5000 of \d+ bytes\)",
     ),
-    "empty file": (broken(lambda f: os.truncate(f / SINGLE, 0)), "has no complete safetensors header"),
-    "truncated index": (broken(lambda f: os.truncate(f / INDEX, 50), sharded=True), f"{INDEX} is damaged"),
+    "empty file": (broken(lambda f: os.truncate(f / SINGLE_FILE, 0)), "has no complete safetensors header"),
+    "truncated index": (
+        broken(lambda f: os.truncate(f / INDEX_FILE, 50), sharded=True),
+        f"{INDEX_FILE} is damaged",
+    ),
     "unnumbered index": (index_of_one_file, "needs numbered shards; remove the index"),
-    "lfs pointer": (broken(lambda f: (f / SINGLE).write_text(LFS_POINTER)), "pointer; run `git lfs pull`"),
+    "lfs pointer": (
+        broken(lambda f: (f / SINGLE_FILE).write_text(LFS_POINTER)),
+        "pointer; run `git lfs pull`",
+    ),
     "two saves, no index": (two_saves_without_an_index, "remove the files of the earlier save"),
-    "pickled": (broken(lambda f: (f / SINGLE).rename(f / "pytorch_model.bin")), "save_pretrained"),
+    "pickled": (broken(lambda f: (f / SINGLE_FILE).rename(f / "pytorch_model.bin")), "save_pretrained"),
     "adapter": (broken(lambda f: (f / "adapter_config.json").write_text("{}")), "holds a PEFT adapter"),
     "tied, but the head differs": (
         lambda f: tied_under_both_names(f, 1),
@@ -285,9 +293,9 @@ def test_torchtitans_own_save_needs_no_index(model):
     save(reference)
     shutil.copy(reference / "config.json", model)
     writer = dcp.HuggingFaceStorageWriter(str(model), save_distributed=True)
-    dcp.save(load_file(reference / SINGLE), storage_writer=writer, no_dist=True)
+    dcp.save(load_file(reference / SINGLE_FILE), storage_writer=writer, no_dist=True)
     (model / "._shard.safetensors").write_text("a resource fork of macOS")
-    assert not (model / INDEX).exists()
+    assert not (model / INDEX_FILE).exists()
     run_job(model)
     require_transformers_loss(model, reference)
 
@@ -295,8 +303,8 @@ def test_torchtitans_own_save_needs_no_index(model):
 @pytest.mark.slow
 def test_a_last_save_has_the_models_names_and_not_those_of_the_initial_index(model):
     save(model, tied=True, base=True)
-    shard = (model / SINGLE).rename(model / "model-00001-of-00001.safetensors")
-    (model / INDEX).write_text(json.dumps({"weight_map": dict.fromkeys(load_file(shard), shard.name)}))
+    shard = (model / SINGLE_FILE).rename(model / "model-00001-of-00001.safetensors")
+    (model / INDEX_FILE).write_text(json.dumps({"weight_map": dict.fromkeys(load_file(shard), shard.name)}))
     run_job(model, "--checkpoint.last_save_in_hf=true", "--checkpoint.last_save_model_only=true")
     saved = load_file(model.parent / "run/island-0/checkpoint/step-4" / shard.name)
     assert saved.keys() == hf_tensors(hf_config.shape_in(hf_config.model_settings(model))).keys()
@@ -320,7 +328,7 @@ def test_deepseeks_fp8_is_multiplied_by_its_scales(model):
     shapes = blank.adapter().to_hf(blank.blank)
     stored = quantize({name: 0.1 * torch.randn(tensor.shape) for name, tensor in shapes.items()})
     save_file(stored, model / "model-00001-of-00001.safetensors")
-    (model / INDEX).write_text(
+    (model / INDEX_FILE).write_text(
         json.dumps({"weight_map": dict.fromkeys(stored, "model-00001-of-00001.safetensors")})
     )
     file = model.parent / "config.toml"
@@ -384,9 +392,9 @@ def test_a_host_with_only_the_config_is_warned_and_a_site_fails_its_preflight(mo
 def test_an_island_with_its_own_checkpoint_no_longer_needs_the_weights(model):
     save(model)
     run_job(model)
-    os.truncate(model / SINGLE, 100)
+    os.truncate(model / SINGLE_FILE, 100)
     assert check(model) == []
-    (model / SINGLE).unlink()
+    (model / SINGLE_FILE).unlink()
     assert preflight_row(model).outcome == "ok"
 
 
@@ -435,7 +443,7 @@ def test_checking_a_14b_checkpoint_reads_no_tensor(model):
     where = {name: f"model-{1 + i % 8:05}-of-00008.safetensors" for i, name in enumerate(tensors)}
     for file in set(where.values()):
         write_zeros(model / file, {name: size for name, size in tensors.items() if where[name] == file})
-    (model / INDEX).write_text(json.dumps({"weight_map": where}))
+    (model / INDEX_FILE).write_text(json.dumps({"weight_map": where}))
     try:
         assert sum(file.stat().st_size for file in model.glob("*.safetensors")) > 29e9
         command = [sys.executable, "-c", COUNT_READS, str(model.parent / "config.toml")]

@@ -21,7 +21,7 @@ from torchtitan_diloco.store import commit_marker
 from torchtitan_diloco.store.commit_marker import broken, hashed, read_marker
 from torchtitan_diloco.store.outer_state import OuterParts, read_outer, write_outer
 from torchtitan_diloco.titan.checkpoint.saving import Ranks, VerifyingReader, hashing_writer
-from torchtitan_diloco.titan.checkpoint.selection import Choice, Damaged, choose
+from torchtitan_diloco.titan.checkpoint.selection import Choice, Damaged, choose_checkpoint
 
 SHARD = "__0_0.distcp"
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
@@ -222,7 +222,7 @@ def test_a_checkpoint_is_verified_first_if_its_fallback_lacks_one_of_its_states(
 
         asked = {"load_step": -1, "exclude_from_loading": []}
         with pytest.raises(UserError, match="a flipped bit"):
-            choose(copy / "checkpoint", asked, False, Ranks(), shutil.rmtree, load=load)
+            choose_checkpoint(copy / "checkpoint", asked, False, Ranks(), shutil.rmtree, load=load)
         return tried
 
     assert unverified() == [True, True]

@@ -15,7 +15,7 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 from tests.helpers import islands, tiny
 from tests.unit.titan.v04.test_settings import translated
 from torchtitan_diloco.config.schema.catalog import unknown_model
-from torchtitan_diloco.config.schema.ranges import TABLE
+from torchtitan_diloco.config.schema.ranges import CATALOG_FILE
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model.identity import architecture
@@ -61,7 +61,7 @@ def test_every_flavor_has_the_identity_that_it_has_on_03() -> None:
     """Islands compare it when they join and resume. The digest is of the same lines on TorchTitan 0.3."""
     lines = [
         f"{name}/{flavor}/{key} {json.dumps(value)}\n"
-        for name, shapes in json.loads(TABLE.read_text())["shapes"].items()
+        for name, shapes in json.loads(CATALOG_FILE.read_text())["shapes"].items()
         for flavor in shapes.keys() - {"debugmodel_non_fused_qkv"}
         for key, value in architecture(model_spec(ModelConfig(name=name, flavor=flavor))).items()
         if value is not None

@@ -205,7 +205,7 @@ def test_master_copies_follow_the_syncs_and_the_outputs_are_compared(monkeypatch
         return train_island(f"--job.name={optimizer.__name__}")
 
     assert train(WithMasters) == train(Momentum)
-    assert outputs.as_settings(island_config())
+    assert outputs.outputs_as_settings(island_config())
 
 
 def test_a_folded_loader_resumes_exactly(monkeypatch):

@@ -127,7 +127,7 @@ def test_float8_is_refused_with_the_install_command() -> None:
 
 
 def test_flavors_have_the_shapes_of_03() -> None:
-    for name, shapes in json.loads(catalog.TABLE.read_text())["shapes"].items():
+    for name, shapes in json.loads(catalog.CATALOG_FILE.read_text())["shapes"].items():
         for flavor in shapes.keys() - {"debugmodel_non_fused_qkv"}:
             assert shape_of(model_spec(ModelConfig(name=name, flavor=flavor)).model) == catalog.flavor_shape(
                 name, flavor
@@ -135,4 +135,4 @@ def test_flavors_have_the_shapes_of_03() -> None:
 
 
 def test_the_catalog_lists_the_added_flavors() -> None:
-    assert json.loads(catalog.ADDITIONS.read_text()) == make_table()
+    assert json.loads(catalog.CATALOG_ADDITIONS.read_text()) == make_table()

@@ -16,10 +16,10 @@ from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections, is_stacked
 from torchtitan_diloco.titan.model.loss import next_token_loss
 from torchtitan_diloco.titan.model.spec import model_spec
-from torchtitan_diloco.titan.v04 import model as hash_routing
 from torchtitan_diloco.titan.v04.checkpoints import StoredFormat
 from torchtitan_diloco.titan.v04.cpu import DocSDPA
 from torchtitan_diloco.titan.v04.differences import MTPLoss
+from torchtitan_diloco.titan.v04.model import routing_agreement
 from torchtitan_diloco.titan.v04.optim import Muon
 
 
@@ -95,6 +95,6 @@ def test_hash_routing_ignores_the_seed_and_islands_compare_loaded_tables() -> No
     first, second = built(1), built(2)
     table = second.layers["0"].feed_forward.router.tid2eid
     assert len(table) == 3000 and table.unique().tolist() == [0, 1, 2, 3]
-    assert hash_routing.agreement([first]) == hash_routing.agreement([second])
+    assert routing_agreement([first]) == routing_agreement([second])
     table[0, 0] ^= 1
-    assert hash_routing.agreement([first]) != hash_routing.agreement([second])
+    assert routing_agreement([first]) != routing_agreement([second])

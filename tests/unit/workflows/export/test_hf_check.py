@@ -50,7 +50,7 @@ def describe(family, length=64, **changes):
     """Write the export of a model of transformers without its weights, and return the notes."""
     fields = {name: value for name, value in SIZES.items() if not name.endswith("_token_id")}
     fields |= {"model_type": family, **changes}
-    shape = replace(hf_config.shape(fields), max_seq_len=length)
+    shape = replace(hf_config.transformers_shape(fields), max_seq_len=length)
     return write_assets(Path("source"), Path("hf"), shape, "float32", own_fields=fields, from_scratch=True)
 
 

@@ -9,7 +9,7 @@ from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.exchange.gossip.session import MESSAGE_VALUES
 from torchtitan_diloco.outer.codec import make_codec
-from torchtitan_diloco.outer.merge.merger import FEW
+from torchtitan_diloco.outer.merge.merger import MAX_UNSLICED_ISLANDS
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import load_site
@@ -55,10 +55,10 @@ def test_the_gossip_message_size_is_the_real_one():
 
 def test_traffic_depends_on_the_route():
     config = RunConfig()
-    config.semi_sync.num_islands = FEW
-    assert links.traffic(config).sent == 4 * (FEW - 1)
-    config.semi_sync.num_islands = FEW + 1
-    assert links.traffic(config).sent == pytest.approx(8 * FEW / (FEW + 1))
+    config.semi_sync.num_islands = MAX_UNSLICED_ISLANDS
+    assert links.traffic(config).sent == 4 * (MAX_UNSLICED_ISLANDS - 1)
+    config.semi_sync.num_islands = MAX_UNSLICED_ISLANDS + 1
+    assert links.traffic(config).sent == pytest.approx(8 * MAX_UNSLICED_ISLANDS / (MAX_UNSLICED_ISLANDS + 1))
     config.transport.kind, config.semi_sync.merge.method = "hub", "fisher"
     config.semi_sync.optimizer_state.exp_avg = 4
     assert links.traffic(config) == links.Traffic(sent=6.5, received=4.5)

@@ -26,17 +26,17 @@ CUDA, HIP, ROCR = (f"{name}_VISIBLE_DEVICES" for name in ("CUDA", "HIP", "ROCR")
 def test_visible_gpus_are_divided(
     environment: dict[str, str], ranks: list[int], expected: list[dict[str, str]]
 ) -> None:
-    shares = command.divide(command.visible_gpus(environment), dict(enumerate(ranks)))
+    shares = command.divide_gpus(command.visible_gpus(environment), dict(enumerate(ranks)))
     assert [share.environment for share in shares.values()] == expected
 
 
 def test_only_ranks_of_different_nccl_groups_share_a_gpu() -> None:
     one = command.Gpus(("0",))
-    assert "islands share GPUs" in command.describe(command.divide(one, {0: 1, 1: 1}))
+    assert "islands share GPUs" in command.describe_gpus(command.divide_gpus(one, {0: 1, 1: 1}))
     with pytest.raises(UserError, match=r'an island needs 2 GPUs.*CUDA_VISIBLE_DEVICES=""'):
-        command.divide(one, {0: 2})
+        command.divide_gpus(one, {0: 2})
     with pytest.raises(UserError, match='"nccl" needs 2 GPUs'):
-        command.divide(one, {0: 1, 1: 1}, may_share=False)
+        command.divide_gpus(one, {0: 1, 1: 1}, may_share=False)
 
 
 def test_without_a_variable_torch_counts_the_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

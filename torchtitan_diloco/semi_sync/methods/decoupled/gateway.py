@@ -24,7 +24,7 @@ from torchtitan_diloco.outer.samples.assignment import furthest
 from torchtitan_diloco.outer.slots import ENDLESS, new_averages
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.budget import MergedTokens
-from torchtitan_diloco.semi_sync.gateway_calls import REPORT_S, report
+from torchtitan_diloco.semi_sync.gateway_calls import REPORT_S, report_waiting
 from torchtitan_diloco.semi_sync.guard.deltas import round_fields
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedDelta
@@ -358,7 +358,7 @@ class Gateway:
         elif time.monotonic() - self._reported >= (REPORT_S if blocked else REMIND_S):
             self._reported = time.monotonic()
             if waiting := self.transport.waiting() or self._waiting:
-                report(self.loop.setup.trace, waiting)
+                report_waiting(self.loop.setup.trace, waiting)
 
     # ---- sending and applying --------------------------------------------------------------------------------------
 

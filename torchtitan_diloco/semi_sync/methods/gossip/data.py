@@ -116,7 +116,7 @@ def stretch_name(island: int, incarnation: str, heals: int) -> str:
     return f"{island}/{incarnation}/{heals}"
 
 
-def union(clocks: Iterable[Mapping[str, int]]) -> Contents:
+def mixed_contents(clocks: Iterable[Mapping[str, int]]) -> Contents:
     """Return the contents of a mean of anchors."""
     return furthest(*clocks)
 

@@ -14,7 +14,7 @@ from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.history.amendments import differing_values
 from torchtitan_diloco.outer.history.membership import absent_leader, may_bootstrap
-from torchtitan_diloco.outer.spec import FINGERPRINT, Source, describe_differences
+from torchtitan_diloco.outer.spec import FINGERPRINT, DefaultsSource, describe_differences
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.gateway_calls import wait_for
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import Mixer
@@ -68,7 +68,7 @@ class GossipMembership:
         if self._config.found != "wait_all":
             mailbox.record_turn(turn_of(state.round))
         source = self._await_source(saved_round)
-        mailbox.update(defaults_source=Source.RUN)
+        mailbox.update(defaults_source=DefaultsSource.RUN)
         lead = round_of(source) - state.round
         is_running = source.phase in ("training", "done")
         is_far_ahead = lead < -1

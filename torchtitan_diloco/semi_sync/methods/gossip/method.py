@@ -29,7 +29,12 @@ from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
 from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard, is_rejected
 from torchtitan_diloco.semi_sync.methods.gossip.guidance import Guidance, initial_plan
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import digest_of
-from torchtitan_diloco.semi_sync.methods.gossip.state import AveragedBuffers, Blocks, GossipState, Values
+from torchtitan_diloco.semi_sync.methods.gossip.state import (
+    AveragedBuffers,
+    Blocks,
+    BufferValues,
+    GossipState,
+)
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.util.runtime import in_background, time
 
@@ -180,7 +185,7 @@ class Gossip(SemiSync):
             raise error
 
     def _step_anchor(
-        self, mixed: Blocks, deltas: Blocks, buffers: Values, *, withheld: bool
+        self, mixed: Blocks, deltas: Blocks, buffers: BufferValues, *, withheld: bool
     ) -> dict[str, float]:
         """Take the outer step from the mixed anchors, on the gateway. Return its norms for the `round` event."""
         outer = self.outer
@@ -220,7 +225,7 @@ class Gossip(SemiSync):
     def _interval(self) -> int:
         return self.setup.sync_every or self.setup.config.sync_every
 
-    def _deltas(self) -> tuple[Blocks, Values, bool]:
+    def _deltas(self) -> tuple[Blocks, BufferValues, bool]:
         """Return anchor - local parameters, the averaged buffers, and whether all values are finite.
 
         The deltas are zero for those buffers, and everywhere if any value is not finite.

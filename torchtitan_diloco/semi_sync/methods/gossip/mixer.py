@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.gossip import pair_of
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import weights
-from torchtitan_diloco.semi_sync.methods.gossip.data import Contents, union
+from torchtitan_diloco.semi_sync.methods.gossip.data import Contents, mixed_contents
 from torchtitan_diloco.semi_sync.methods.gossip.guard import (
     Finding,
     findings_in,
@@ -28,9 +28,9 @@ from torchtitan_diloco.semi_sync.methods.gossip.state import (
     MIX2,
     AveragedBuffers,
     Blocks,
+    BufferValues,
     GossipState,
     Mix2Plan,
-    Values,
     turn_of,
 )
 
@@ -128,7 +128,7 @@ class Mixer:
         counts: tuple[int, int],
         every_block: bool,
         report: DeltaReport | None,
-        buffers: Values,
+        buffers: BufferValues,
         mixed: Blocks,
     ) -> None:
         """Mix the deltas of the planned blocks in place, and with them the values of all averaged ``buffers``.
@@ -190,7 +190,7 @@ class Mixer:
     def contents(self, tokens: int) -> Contents:
         """Return the contents of the anchor after this round's mixes and an own delta of ``tokens``."""
         own = {} if is_rejected(self.of_anchor) else self.state.contents
-        mixed = union([own, *self._anchor_contents])
+        mixed = mixed_contents([own, *self._anchor_contents])
         return dict(Counter(mixed) + Counter(self._delta_contents | {self.stretch: tokens}))
 
     def missed(self) -> dict[int, str]:
@@ -239,7 +239,7 @@ class Mixer:
         *,
         compress: bool,
         origin: Blocks,
-        exact: Values | None = None,
+        exact: BufferValues | None = None,
     ) -> None:
         """Average ``values`` in place, and likewise the buffers in ``exact``, which skip the codec."""
         Average(session, values, self._weigh(headers), self._codec, compress, origin).run()

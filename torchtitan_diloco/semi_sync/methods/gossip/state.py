@@ -22,7 +22,7 @@ STAGES = 10_000
 
 Blocks = dict[str, torch.Tensor]
 """Flat float32 tensors by block name."""
-Values = dict[str, torch.Tensor]
+BufferValues = dict[str, torch.Tensor]
 """Flat float32 tensors by the name of the buffer."""
 
 
@@ -140,11 +140,11 @@ class AveragedBuffers:
     def __bool__(self) -> bool:
         return bool(self._places)
 
-    def read(self, flats: Blocks) -> Values:
+    def read(self, flats: Blocks) -> BufferValues:
         """Return copies of the buffers in those blocks that ``flats`` has."""
         return {name: view.clone() for name, view in self._views(flats).items()}
 
-    def write(self, flats: Blocks, values: Values) -> None:
+    def write(self, flats: Blocks, values: BufferValues) -> None:
         for name, view in self._views(flats).items():
             view.copy_(values[name])
 
@@ -152,13 +152,13 @@ class AveragedBuffers:
         for view in self._views(deltas).values():
             view.zero_()
 
-    def replaced(self, flats: Blocks, values: Values) -> Blocks:
+    def replaced(self, flats: Blocks, values: BufferValues) -> Blocks:
         """Return the blocks with these buffers. ``flats`` stays as it is, because other threads may be reading it."""
         copies = {block: flats[block].clone() for block in {block for block, _ in self._places.values()}}
         self.write(copies, values)
         return flats | copies
 
-    def rebased(self, local: Values, anchor: Blocks, mixed: Blocks) -> Values:
+    def rebased(self, local: BufferValues, anchor: Blocks, mixed: Blocks) -> BufferValues:
         """Move the change since ``anchor`` onto ``mixed``, but not beyond both that and the ``local`` value."""
         before = self._views(anchor)
         rebased = {}
@@ -168,12 +168,12 @@ class AveragedBuffers:
             rebased[name] = moved.clamp_(torch.minimum(own, base), torch.maximum(own, base))
         return rebased
 
-    def steadied(self, values: Values, anchor: Blocks) -> Values:
+    def steadied(self, values: BufferValues, anchor: Blocks) -> BufferValues:
         """Keep the anchor where only rounding has changed a value, so that a constant table does not drift."""
         return {
             name: torch.where((values[name] - old).abs() <= ROUNDING * old.abs(), old, values[name])
             for name, old in self._views(anchor).items()
         }
 
-    def _views(self, flats: Blocks) -> Values:
+    def _views(self, flats: Blocks) -> BufferValues:
         return {name: flats[block][here] for name, (block, here) in self._places.items() if block in flats}

@@ -23,7 +23,7 @@ from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.net.tcp_store import serve_store
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.gateway_calls import REPORT_S, report
+from torchtitan_diloco.semi_sync.gateway_calls import REPORT_S, report_waiting
 from torchtitan_diloco.semi_sync.methods.sync.election import (
     Election,
     ProgressState,
@@ -35,7 +35,7 @@ from torchtitan_diloco.semi_sync.methods.sync.election import (
 )
 from torchtitan_diloco.util.network import advertised, bind, route_to
 from torchtitan_diloco.util.runtime import time
-from torchtitan_diloco.util.versions import import_failure, interface_problem
+from torchtitan_diloco.util.versions import torchft_import_failure, torchft_interface_problem
 
 if TYPE_CHECKING:
     from torchft.process_group import ProcessGroupNCCL
@@ -154,7 +154,7 @@ class Quorum:
         present = ", ".join(map(str, sorted(self.members))) or "none"
         why = f"step {self._account.step + 1}; islands present: {present}"
         if self._group.is_gateway:
-            report(self._setup.trace, Waiting(awaited, since, why))
+            report_waiting(self._setup.trace, Waiting(awaited, since, why))
 
     def _rendezvous(self) -> str | None:
         """Bring the group's islands to the same state. Return None on success, else a description of what is awaited."""
@@ -302,9 +302,9 @@ def open_lockstep(
 
         from torchtitan_diloco.exchange.gloo.ft_manager import ManagedLockstep
     except ImportError as error:
-        raise import_failure('semi_sync.method = "sync"', error) from error
+        raise torchft_import_failure('semi_sync.method = "sync"', error) from error
     # Not ``dir``, because PyTorch's group has some of those names.
-    if problem := interface_problem(vars(ProcessGroup)):
+    if problem := torchft_interface_problem(vars(ProcessGroup)):
         raise UserError(problem)
     device_group = _nccl_group(transport.exchange_timeout_s) if transport.all_reduce == "nccl" else None
 

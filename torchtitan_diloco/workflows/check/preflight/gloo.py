@@ -26,11 +26,11 @@ from torchtitan_diloco.workflows.check.preflight.rows import (
     Place,
     Probe,
     Row,
+    address_text,
     connect,
-    ephemeral,
+    connection_failure,
+    ephemeral_ports,
     look,
-    why,
-    written,
 )
 
 PURPOSES = ("messages", "store", "gloo pair")
@@ -105,7 +105,7 @@ class ProbeListener:
                     "run": self._run,
                     "island": self._island,
                     "ports": self.ports,
-                    "range": ephemeral(),
+                    "range": ephemeral_ports(),
                     "dials_for_s": max(0.0, self.dials_until - time.monotonic()),
                 },
             )
@@ -217,12 +217,12 @@ def _lighthouse(address: str) -> Probe:
                 while len(answer) < PAGE and MARK not in answer and (more := sock.recv(PAGE)):
                     answer += more
         except OSError as error:
-            return [probe.row("fail", why(error))]
+            return [probe.row("fail", connection_failure(error))]
         if MARK not in answer:
             return [probe.row("fail", "something other than a Lighthouse answers")]
         return [probe.row("ok", "it answers")]
 
-    probe = Probe("Lighthouse", "out", written(place) if place else address, remedy, check)
+    probe = Probe("Lighthouse", "out", address_text(place) if place else address, remedy, check)
     return probe
 
 
@@ -272,10 +272,10 @@ def _unknown(config: RunConfig, host: str, count: int) -> Row:
     return Row(
         f"{count} other island{'s' if count > 1 else ''}",
         "in",
-        f"{host}:{config.island.port or ''}{',' if config.island.port else ''}{ephemeral()}",
+        f"{host}:{config.island.port or ''}{',' if config.island.port else ''}{ephemeral_ports()}",
         "warn",
         f"not tried: no addresses are configured. The other islands connect to {messages} for messages, and{ranks} "
-        f"to ports {ephemeral()} for the TCPStore and gloo; these ports must be open inbound from their addresses "
+        f"to ports {ephemeral_ports()} for the TCPStore and gloo; these ports must be open inbound from their addresses "
         f"and outbound to them{family}",
         "set island.advertise and island.port in every [[islands]] table, and run preflight on all islands at the "
         "same time",
@@ -286,8 +286,8 @@ def _outward(peer: Peer, place: Place, listener: ProbeListener, config: RunConfi
     run, me = config.job.name, config.island.id
     who = f"island {peer.island}"
     messages = Probe(
-        f"{who}: messages", "out", written(place),
-        f"open TCP to {written(place)}, outbound here and inbound there, {OR_HUB}", lambda until: check(until),
+        f"{who}: messages", "out", address_text(place),
+        f"open TCP to {address_text(place)}, outbound here and inbound there, {OR_HUB}", lambda until: check(until),
     )  # fmt: skip
 
     def check(until: float) -> list[Row]:
@@ -295,14 +295,14 @@ def _outward(peer: Peer, place: Place, listener: ProbeListener, config: RunConfi
             reply = _greet_with_retry(place, run, me, until)
         except ConnectionRefusedError as error:
             start = f"run preflight of {who} at the same time; or correct island.advertise and island.port in its table"
-            return [messages.row("warn", why(error), start)]
+            return [messages.row("warn", connection_failure(error), start)]
         except socket.gaierror as error:
             if "." in peer.advertise:
-                return [messages.row("fail", why(error), "give an address")]
+                return [messages.row("fail", connection_failure(error), "give an address")]
             names = "an interface of that machine, or a name that does not resolve here"
             return [messages.row("warn", names, "give an address")]
         except OSError as error:
-            return [messages.row("fail", why(error))]
+            return [messages.row("fail", connection_failure(error))]
         except UnexpectedPeer as error:
             return [
                 messages.row("warn", str(error), f"run preflight of {who} before it trains, at the same time")
@@ -327,9 +327,11 @@ def _data_ports(who: str, host: str, reply: dict[str, object], run: str, me: int
         )
         try:
             greet(place, run, me, until)
-            return Row(f"{who}: {purpose}", "out", written(place), "ok", "its preflight answers")
+            return Row(f"{who}: {purpose}", "out", address_text(place), "ok", "its preflight answers")
         except (OSError, UnexpectedPeer) as error:
-            return Row(f"{who}: {purpose}", "out", written(place), "fail", why(error), remedy)
+            return Row(
+                f"{who}: {purpose}", "out", address_text(place), "fail", connection_failure(error), remedy
+            )
 
     checks = [
         in_background(check_port, purpose, int(ports[purpose]))
@@ -354,7 +356,7 @@ def _greet_with_retry(place: Place, run: str, me: int, until: float) -> dict[str
 def _inward(peer: Peer, host: str, listener: ProbeListener) -> Probe:
     who = f"island {peer.island}"
     ports = ", ".join(f"{port} ({purpose})" for purpose, port in listener.ports.items())
-    remedy = f"open TCP from {peer.advertise} to {host}, ports {listener.ports['messages']} and {ephemeral()}, {OR_HUB}"
+    remedy = f"open TCP from {peer.advertise} to {host}, ports {listener.ports['messages']} and {ephemeral_ports()}, {OR_HUB}"
 
     def check(until: float) -> list[Row]:
         with listener.changed:

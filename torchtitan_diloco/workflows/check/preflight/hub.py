@@ -39,8 +39,8 @@ from torchtitan_diloco.workflows.check.preflight.rows import (
     Outcome,
     Probe,
     Row,
+    connection_failure,
     look,
-    why,
 )
 
 NOT_REACHED = "not reached"
@@ -248,7 +248,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None
 def _cause(error: BaseException) -> str:
     """Describe the OS error at the root of the exception chain."""
     *_, root = error_chain(error)
-    return why(root)
+    return connection_failure(root)
 
 
 def spool_probes(config: RunConfig) -> list[Probe]:

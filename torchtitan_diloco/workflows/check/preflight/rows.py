@@ -111,7 +111,7 @@ def connect(place: Place, until: float) -> socket.socket:
     return sock
 
 
-def why(error: BaseException) -> str:
+def connection_failure(error: BaseException) -> str:
     """Describe a connection failure."""
     if isinstance(error, TimeoutError):
         return "no answer: packets are dropped in transit"
@@ -124,12 +124,12 @@ def why(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def written(place: Place) -> str:
+def address_text(place: Place) -> str:
     host, port = place
     return f"{bracketed(host)}:{port}"
 
 
-def ephemeral() -> str:
+def ephemeral_ports() -> str:
     """Return this machine's ephemeral port range."""
     try:
         low, high = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()

@@ -20,7 +20,7 @@ from torchtitan_diloco.errors import Finding, causes
 from torchtitan_diloco.net.reachability import needs_lighthouse
 from torchtitan_diloco.slurm.sites.profiles import Profile
 from torchtitan_diloco.slurm.sites.requirements import install_command, torch_index
-from torchtitan_diloco.util.versions import interface_problem, pair_problem, untested_note
+from torchtitan_diloco.util.versions import pair_problem, torchft_interface_problem, untested_note
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row
 
 INSPECT = """
@@ -96,7 +96,11 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
             remedy = INSTALL_TRITON
         rows.append(probe.row("fail", f"it lacks {', '.join(missing)}", remedy))
     methods = found.get("torchft_methods")
-    if config.semi_sync.traits.per_step and methods is not None and (problem := interface_problem(methods)):
+    if (
+        config.semi_sync.traits.per_step
+        and methods is not None
+        and (problem := torchft_interface_problem(methods))
+    ):
         rows.append(probe.row_of("fail", problem))
     if found["torch"]:
         rows += _build_rows(probe, found, profile)

@@ -8,14 +8,14 @@ from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.util.units import duration, seconds, size
+from torchtitan_diloco.util.units import duration, size, slurm_seconds
 from torchtitan_diloco.workflows.init.cluster.planner import Planner
 from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.plan.estimate import estimate
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
-from torchtitan_diloco.workflows.plan.resources import capacity, gpu_memory
+from torchtitan_diloco.workflows.plan.resources import gpu_capacity, gpu_memory
 from torchtitan_diloco.workflows.plan.scenario import Scenario, is_fabric_bound
-from torchtitan_diloco.workflows.plan.storage import MARGIN, propose, storage
+from torchtitan_diloco.workflows.plan.storage import SHARE_MARGIN, propose_shares, storage
 from torchtitan_diloco.workflows.plan.timing import ample_interval
 
 TOKENS_PER_PARAMETER = 20
@@ -163,7 +163,7 @@ def _layout(scenario: Scenario, number: int, factor: int) -> dict[str, Any]:
     for settings in candidates:
         island = scenario.changed(settings).islands[number]
         needed = sum(gpu_memory(island.config, scenario.parameters, ranks).values())
-        if needed <= GPU_SHARE * (capacity(job.site) or math.inf):
+        if needed <= GPU_SHARE * (gpu_capacity(job.site) or math.inf):
             if not is_fabric_bound(island.job, scenario.parameters):
                 return settings
             fitting.append(settings)
@@ -206,14 +206,14 @@ def _add_shares(draft: Draft, planner: Planner, inputs: Inputs) -> None:
     """Write the shares that `plan` proposes into the [[islands]] tables. Raises UserError."""
     scenario = planner.scenario(draft)
     (source,) = draft.get("data.sources")
-    proposals = propose(scenario, estimate(scenario), inputs.queued)
+    proposals = propose_shares(scenario, estimate(scenario), inputs.queued)
     for each in proposals:
         draft.put_for_island(each.island, "data.sources", [source | {"share": each.share}])
     listed = ", ".join(
         f"{site} {size(each.bytes)}" for site, each in zip(inputs.sites, proposals, strict=True)
     )
     draft.remarks.append(
-        f"Shares: {listed}, with a margin of {MARGIN - 1:.0%}, if the run reads the corpus once. For a larger corpus, "
+        f"Shares: {listed}, with a margin of {SHARE_MARGIN - 1:.0%}, if the run reads the corpus once. For a larger corpus, "
         "`plan` proposes smaller shares where its first part is prepared."
     )
 
@@ -246,7 +246,7 @@ def _shorten_jobs(draft: Draft, scenario: Scenario) -> None:
     """Give a short run short jobs, except at a site whose limit is lower anyway."""
     if estimate(scenario).wall_s >= SHORT_RUN_S:
         return
-    limits = (seconds(island.job.time) or math.inf for island in scenario.islands)
+    limits = (slurm_seconds(island.job.time) or math.inf for island in scenario.islands)
     times = [SHORT_JOB if limit >= SHORT_RUN_S else None for limit in limits]
     draft.put_for_islands("slurm.time", times, "a short job leaves the queue sooner")
     if scenario.config.transport.traits.uses_hub:

@@ -250,7 +250,7 @@ def rejoin(suite: Suite, name: str = "diloco", options: Options | None = None) -
     return seen
 
 
-def step_lines(job: Job, folder: Path, timeout_s: float) -> list[str]:
+def fabric_step_lines(job: Job, folder: Path, timeout_s: float) -> list[str]:
     """Render the job step that runs ``island.fabric_probe`` on all nodes and writes to ``folder``.
 
     The job script starts the step, because ``selftest`` itself may run in a container that has no srun. The job
@@ -266,7 +266,7 @@ def step_lines(job: Job, folder: Path, timeout_s: float) -> list[str]:
     ]
 
 
-def judge(folder: Path) -> str:
+def judge_fabric(folder: Path) -> str:
     """Describe the rates that the step wrote to ``folder``. Raises CheckFailed if it failed, hung or was too slow."""
     file = folder / "result.json"
     result: dict[str, Any] = (
@@ -295,7 +295,7 @@ def fabric(suite: Suite) -> str:
     """Judge the collectives that the Slurm job has sent between its nodes."""
     if not (suite.workspace / FABRIC).exists():
         raise Skipped("needs a Slurm job of several nodes; give --site NAME and --nodes 2")
-    return judge(suite.workspace / FABRIC)
+    return judge_fabric(suite.workspace / FABRIC)
 
 
 CHECKS: dict[str, Callable[[Suite], str]] = {

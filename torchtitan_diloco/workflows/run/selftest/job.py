@@ -16,7 +16,7 @@ from torchtitan_diloco.slurm import client, script
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import Mount
 from torchtitan_diloco.util.versions import torchft_version
-from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, FABRIC, Skipped, Suite, step_lines
+from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, FABRIC, Skipped, Suite, fabric_step_lines
 from torchtitan_diloco.workflows.run.selftest.trial import SETTINGS, CheckFailed, tiny_run
 
 REPORT = "report.json"
@@ -96,7 +96,7 @@ def script_of(
         *script.head(job, comments, [log], [Mount(shlex.quote(str(folder)))]),
         '[ -z "${undefined:-}" ] || exit 2',
         script.shell_function("exec_step"),
-        *(step_lines(job, folder / FABRIC, timeout_s) if job.nodes > 1 else []),
+        *(fabric_step_lines(job, folder / FABRIC, timeout_s) if job.nodes > 1 else []),
         'mkdir -p "$caches"',
         """trap 'rm -rf "$caches"' EXIT""",
         *prepare,

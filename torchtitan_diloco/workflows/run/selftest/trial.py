@@ -181,7 +181,7 @@ class Trial:
         return max(self.losses("validation").items())[1]
 
 
-def applies(key: str) -> bool:
+def is_applied_setting(key: str) -> bool:
     """Return whether ``selftest`` takes this key from the user. A large model's rate would be too low for its few steps."""
     return key.startswith((*_OF_THE_UPDATE, *_OF_THE_KERNELS)) and key != "optimizer.lr"
 
@@ -192,7 +192,7 @@ def own_settings(run: RunConfig, written: Collection[str], per_pass: int = 0) ->
     ``per_pass`` is the island's batch without gradient accumulation, by default that of one rank.
     """
     tiny = load_config(CONFIG).config
-    values = {key: get(run, key) for key in keys() if applies(key)}
+    values = {key: get(run, key) for key in keys() if is_applied_setting(key)}
     values["training.disable_cuda_graphs"] |= bool(graphs_off_note(run))
     values["model.converters"] = [name for name in run.model.converters if ".linear." in name]  # no experts
     values |= _branches(run, per_pass or run.training.local_batch_size)
