@@ -34,6 +34,7 @@ from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history import amendments
 from torchtitan_diloco.outer.history.in_effect import requests_of
 from torchtitan_diloco.outer.history.lineage import have_diverged, tokens_of, turn_of
+from torchtitan_diloco.outer.history.membership import choose_initial_member
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.token_account import HISTORY, TokenAccount

@@ -1,9 +1,8 @@
 """Merge a slot's payloads into one delta, either whole on each island or per slice on the slice's owner.
 
-Up to ``MAX_UNSLICED_ISLANDS`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b.
-With more, each slice's owner
-gathers, merges, re-encodes and broadcasts it, for 2 (M - 1) / M b. The split is fixed for a run, because a delta is
-encoded before the participants are known.
+Up to ``MAX_UNSLICED_ISLANDS`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b. With more, each
+slice's owner gathers, merges, re-encodes and broadcasts it, for 2 (M - 1) / M b. The split is fixed for a run, because a
+delta is encoded before the participants are known.
 """
 
 import math
