@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
@@ -19,7 +20,6 @@ from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.compression import Compressor
 

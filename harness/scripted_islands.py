@@ -9,9 +9,9 @@ import torch
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.hub.core.recovery import apply_commit
-from torchtitan_diloco.net.chunks import TokenBucket
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord, key_of_state
 from torchtitan_diloco.net.hub_protocol import Admit, Heartbeat, Join, PollLog
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.quorum import Header, Member

@@ -11,10 +11,10 @@ import tomli_w
 
 from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.outer.spec import RunDefaults
 
 Settings = dict[str, Any]
 """Values by dotted TOML key."""

@@ -28,14 +28,14 @@ from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_again, load_config
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.fields import get, keys, put
-from torchtitan_diloco.config.schema.ranges import is_user_base
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.stored_defaults import at_site
 from torchtitan_diloco.config.validation.consistency import agreed_settings, comparable, must_agree
 from torchtitan_diloco.configure import record_changes, trainer_config
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.island.lifecycle.drain import listen
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.folder import island_name, island_of
 from torchtitan_diloco.titan.api import config_of_command_line, derive
 from torchtitan_diloco.titan.generate_catalog import inspected_base

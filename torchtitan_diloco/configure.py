@@ -10,10 +10,11 @@ from typing import Any
 from torchtitan_diloco.config.hf_config import chosen_rope
 from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.config.resolved import drop_unwritable
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import as_data
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.titan import graphs_off_note, require_supported
@@ -21,7 +22,7 @@ from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.outer.samples import assignment
-from torchtitan_diloco.outer.spec import TITAN_SERIES, DefaultsSource, RunDefaults
+from torchtitan_diloco.outer.spec import TITAN_SERIES
 from torchtitan_diloco.store.migrations.settings import RECORDED_DEFAULTS
 from torchtitan_diloco.store.model_record import BOS, LONGEST_SEQUENCE
 from torchtitan_diloco.titan import cpu

@@ -118,7 +118,7 @@ class OtherDefaults(UserError):
     """The run began with other defaults. The island reads its file again with them, and joins once more.
 
     Attributes:
-        defaults: The run's ``outer.spec.RunDefaults``.
+        defaults: The run's ``config.run_defaults.RunDefaults``.
     """
 
     def __init__(self, defaults: Any) -> None:

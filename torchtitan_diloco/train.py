@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import Resolved, load_again, load_config, take_config_file
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.timeouts import stuck_limit_s, timeouts
 from torchtitan_diloco.errors import (
@@ -48,7 +49,6 @@ from torchtitan_diloco.net.reachability import await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
 from torchtitan_diloco.observe.milestone_command import HANDS_OVER, IslandPublisher, following, runs_at_island
 from torchtitan_diloco.observe.reading import HUB, SHORT_JOB, read_state
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.store.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths

@@ -12,18 +12,20 @@ import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from torchtitan.components.checkpointer import DATALOADER
+from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import HubUnavailable, Rejected, Resumable, RunEnded
-from torchtitan_diloco.island import parameters
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.fault_injection import StepInjector
+from torchtitan_diloco.island.frozen import checksum_of_frozen, marked_without_frozen
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
@@ -41,7 +43,9 @@ from torchtitan_diloco.semi_sync.outer_loop import OuterLoop, global_model
 from torchtitan_diloco.store.events import FEWER_NODES, INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import (
+    DIMS,
     DataloaderExhaustedError,
+    ParallelDims,
     backward_passes,
     batches_per_step,
     collect_skipped_garbage,
@@ -56,9 +60,19 @@ from torchtitan_diloco.titan.checkpoint.selection import LoadStepCheck
 from torchtitan_diloco.titan.cuda_graphs import GraphSafeTrainer
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.loaders.upstream import (
+    FoldedData,
     count_batches,
+    ending_together,
+    first_digest,
     partition_training_data,
     skip_merged_batches,
+)
+from torchtitan_diloco.titan.lr_schedule import (
+    ScheduleScale,
+    apply_schedule,
+    hold_at_end,
+    move_schedule,
+    require_lambda_schedule,
 )
 from torchtitan_diloco.titan.method_setup import (
     build_setup,
@@ -72,17 +86,9 @@ from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model import outputs
 from torchtitan_diloco.titan.model.identity import architecture
 from torchtitan_diloco.titan.model.loss import last_stage_loss
-from torchtitan_diloco.titan.optimizers import (
-    ScheduleScale,
-    apply_schedule,
-    hold_at_end,
-    move_schedule,
-    require_lambda_schedule,
-)
-from torchtitan_diloco.titan.own_code.checks import FoldedData, ending_together, first_digest
 from torchtitan_diloco.titan.own_code.classes import overridden
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
-from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig, TrainTimeout
+from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.util.logs import without_message
 
 logger = logging.getLogger(__name__)
@@ -99,6 +105,28 @@ ON_CPU = (
 
 class _TrainingComplete(BaseException):
     """Exits TorchTitan's loop on a single-rank island, skipping rank 0's two-second wait for other ranks."""
+
+
+@dataclass(slots=True)
+class TrainTimeout:
+    """Applies ``comm.train_timeout_seconds`` after the first step of a process, whatever that step's number.
+
+    TorchTitan applies it at ``loaded_step + 1`` only, which an island skips when it heals or catches up.
+    """
+
+    seconds: float
+    dims: ParallelDims
+    loaded_step: int = 0
+    warmed_up: bool = False
+    """Whether this process has trained a step, and so is past compilation and lazy initialization."""
+    applied: bool = False
+
+    def between_steps(self, step: int) -> None:
+        """Call on all ranks, after the checkpoint and the validation of ``step``."""
+        if self.warmed_up and not self.applied:
+            self.applied = True
+            if step != self.loaded_step + 1:
+                dist_utils.set_pg_timeouts(timeout=timedelta(seconds=self.seconds), **{DIMS: self.dims})
 
 
 class DiLoCoTrainer(GraphSafeTrainer):
@@ -246,7 +274,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             record = BranchRecord(self.method, setup)
 
             def outer_state() -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-                state = parameters.marked_without_frozen(self.method.state(), setup.parameters)
+                state = marked_without_frozen(self.method.state(), setup.parameters)
                 return record.added_to(state, self.step)
 
             self.checkpointer.connect(outer_state, self.method.checkpoint_revision, self.trace, self.drain)
@@ -284,7 +312,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self.checkpointer.keep_earlier_final_milestone()
         # Frozen parameters are never exchanged, so the join checks that all islands have loaded the same ones.
         if self._exchanged.omitted:
-            self.config.agreement[FROZEN] = parameters.checksum_of_frozen(self._exchanged)
+            self.config.agreement[FROZEN] = checksum_of_frozen(self._exchanged)
         asked, is_loaded = getattr(self.checkpointer, "asked_step", (-1, False))
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every

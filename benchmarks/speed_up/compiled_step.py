@@ -14,7 +14,7 @@ from torch.fx.experimental.proxy_tensor import make_fx
 
 from benchmarks.speed_up.arms import Model
 from benchmarks.speed_up.workloads import Weights, held_out, initial, titan_model
-from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.titan.model.shape import shape_of
 from torchtitan_diloco.titan.model.spec import run_model
 

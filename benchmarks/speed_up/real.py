@@ -18,7 +18,7 @@ from benchmarks.speed_up.results import Outcome
 from harness.emulated_wan import Wan, address
 from harness.events import events
 from harness.settings import Settings, with_settings
-from torchtitan_diloco.observe.figures import TokenCounts, total_counts
+from torchtitan_diloco.observe.token_counts import TokenCounts, total_counts
 from torchtitan_diloco.store.events import INCARNATION
 
 PORT = 29510

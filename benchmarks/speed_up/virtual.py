@@ -25,7 +25,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.net.inbox import Inbox
-from torchtitan_diloco.observe.figures import TokenCounts, total_counts
+from torchtitan_diloco.observe.token_counts import TokenCounts, total_counts
 from torchtitan_diloco.semi_sync import make_method
 
 WARM_START_RATE = 0.008

@@ -20,6 +20,7 @@ from torchft.coordination import LighthouseServer
 from harness.ports import free_port
 from tests.helpers.access import KEY
 from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.exchange.gloo.data_plane import serve_store
@@ -28,7 +29,6 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.sync.method import GradientSync
 from torchtitan_diloco.store.events import Trace

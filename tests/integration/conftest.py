@@ -8,7 +8,7 @@ import pytest
 
 from tests.helpers.island_crash import killed_in_the_end
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.exchange import timeouts
+from torchtitan_diloco.exchange import transport
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -41,5 +41,5 @@ def corpus(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(autouse=True)
 def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Islands of this process that leave one after the other do not wait for one another."""
-    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 0.0)
-    monkeypatch.setattr(timeouts, "MAX_DRAIN_DELAY_S", 3.0)
+    monkeypatch.setattr(transport, "SIGNAL_SKEW_S", 0.0)
+    monkeypatch.setattr(transport, "MAX_DRAIN_DELAY_S", 3.0)

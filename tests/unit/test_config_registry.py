@@ -5,8 +5,9 @@ from torchtitan.config import ConfigManager
 
 from torchtitan_diloco import config_registry
 from torchtitan_diloco.config.load import load_again, load_config
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.stored_defaults import at_site
-from torchtitan_diloco.outer.spec import HELD_OUT_FROM, DefaultsSource, RunDefaults
+from torchtitan_diloco.outer.spec import HELD_OUT_FROM
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.trainer import DiLoCoTrainer
 

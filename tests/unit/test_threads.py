@@ -47,8 +47,8 @@ STARTS_THREADS = {"util/runtime.py", "standalone/forward.py", "standalone/mirror
 HAS_POOL = {
     "titan/checkpoint/milestones.py", "data/file_progress.py", "exchange/gossip/session.py", "exchange/heal.py",
     "hub/http/bodies.py", "hub/http/routes.py", "hub/speed.py", "hub/storage/store.py", "hub/storage/result_log.py",
-    "hub/storage/island_records.py", "hub/workers/service.py", "net/chunks.py", "outer/kernels/jit.py",
-    "outer/kernels/tiles.py", "workflows/init/transfer.py", "titan/checkpoint/manager.py",
+    "hub/storage/journal.py", "hub/workers/service.py", "net/chunks.py", "outer/kernels/jit.py",
+    "outer/kernels/tiles.py", "workflows/init/transfer.py", "titan/checkpoint/manager.py", "hub/core/run.py",
 }  # fmt: skip
 """Add a file only if it reads the result of each job, or passes the job's future to ``util.runtime.follow``."""
 HAS_NO_FUTURE = ("writes.submit", "transport.submit", "tasks.create_task", "pumps.create_task")

@@ -14,10 +14,10 @@ import torchtitan.train
 from tests.helpers.own_config import write_project
 from torchtitan_diloco import config_registry, train
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import OtherDefaults, UserError
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.migrations.settings import edition_1

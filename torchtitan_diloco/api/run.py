@@ -15,8 +15,8 @@ from torchtitan_diloco.api.calls import call
 from torchtitan_diloco.api.repeats import replace_export
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.observe.figures import Score, scores
 from torchtitan_diloco.observe.reading import RESUMES, EventTail, curve
+from torchtitan_diloco.observe.scores import Score, scores
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
 

@@ -11,10 +11,9 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.util.units import slurm_seconds
-from torchtitan_diloco.workflows.plan.length import shortest_job_s
 from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
-from torchtitan_diloco.workflows.plan.timing import predict
+from torchtitan_diloco.workflows.plan.timing import predict, shortest_job_s
 
 ASSUMED_WAN = "1Gbit,50ms"
 """The run's file does not describe its links."""

@@ -13,7 +13,7 @@ from torchtitan_diloco.cli.export import AverageOption, select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import (
+from torchtitan_diloco.observe.scores import (
     Score,
     describe_held_out_loss,
     scores,

@@ -18,6 +18,7 @@ from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED, Heartbeat, push_failure, supervise
 from torchtitan_diloco.net.tokens import fall_back_to, token_path
 from torchtitan_diloco.observe.milestone_command import SETTING, HubPublisher, following
+from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.store.hub_state import claim
 from torchtitan_diloco.store.milestones import forget_command
@@ -25,7 +26,6 @@ from torchtitan_diloco.store.tape import read_script
 from torchtitan_diloco.util.logs import log_to_stderr, without_repeats
 from torchtitan_diloco.util.network import is_loopback, write_port
 from torchtitan_diloco.util.process import LAUNCHER_PID, quick_imports, require_program
-from torchtitan_diloco.workflows.run.command import RUN_ID
 
 
 @dataclass(kw_only=True, slots=True)

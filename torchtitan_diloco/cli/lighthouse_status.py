@@ -11,8 +11,8 @@ from torchtitan_diloco.cli.sources import is_run_file, is_url, run_folders
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.config.validation.timeouts import commits_among_peers
+from torchtitan_diloco.config.validation.warnings import placeholder_warnings
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.net.mark_status import marked_reports, marks_status
 from torchtitan_diloco.net.marks import MarkKeeper, marks_of_run, replica_ages

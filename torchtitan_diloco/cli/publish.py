@@ -9,7 +9,7 @@ from torchtitan_diloco.config.folders import hub_folder, island_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
-from torchtitan_diloco.net.hub_commands import ask_lighthouse
+from torchtitan_diloco.net.mark_status import ask_lighthouse
 from torchtitan_diloco.observe.milestone_command import (
     SETTING,
     HubPublisher,

@@ -17,7 +17,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import NotARun
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.comparison import Comparison
-from torchtitan_diloco.observe.views.tables import Column, Table, printable, render_page
+from torchtitan_diloco.observe.views.page import render_page
+from torchtitan_diloco.observe.views.tables import Column, Table, printable
 from torchtitan_diloco.observe.views.terminal import brief_grid, warning_lines, wide_console
 from torchtitan_diloco.store.folder import RunPaths
 

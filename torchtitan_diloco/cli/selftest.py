@@ -30,16 +30,10 @@ from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import script_paths
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.store.events import write_json
+from torchtitan_diloco.util.versions import versions
 from torchtitan_diloco.workflows.plan.scenario import DEFAULT_SITE, sequences_per_pass
-from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, FABRIC, Suite
-from torchtitan_diloco.workflows.run.selftest.job import (
-    LOG,
-    REPORT,
-    run_check,
-    script_of,
-    versions,
-    wait_for_report,
-)
+from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, FABRIC, Suite, run_check
+from torchtitan_diloco.workflows.run.selftest.job import LOG, REPORT, script_of, wait_for_report
 from torchtitan_diloco.workflows.run.selftest.trial import CONFIG, SETTINGS, is_applied_setting, own_settings
 from torchtitan_diloco.workflows.run.signals import interruptible
 

@@ -19,8 +19,9 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.resolved import shown as shown_value
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.observe.chain_record import record_chain
 from torchtitan_diloco.observe.milestone_command import runs_at_island
-from torchtitan_diloco.observe.reading import current_step, latest_event, read_state, record_chain
+from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.slurm import client, queue
 from torchtitan_diloco.slurm.chain import Chain

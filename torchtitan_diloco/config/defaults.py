@@ -13,8 +13,9 @@ from urllib.parse import urlsplit
 from torchtitan_diloco.config.schema.catalog import unknown_base
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS, SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import declared, get, keys, put
-from torchtitan_diloco.config.schema.ranges import Kept, PerIsland, is_user_base
+from torchtitan_diloco.config.schema.ranges import Kept, PerIsland
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.outer_step import allows_adaptive
 from torchtitan_diloco.config.validation.timeouts import commits_among_peers
 from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.config.schema.ranges import TRANSFORMERS
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
-from torchtitan_diloco.config.schema.titan import SHAPE_KEYS, Shape, custom_keys
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
+from torchtitan_diloco.config.shape import SHAPE_KEYS, Shape, custom_keys
 from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import hf_obstacle

@@ -32,10 +32,11 @@ from torchtitan_diloco.config.parsing.toml_text import MAX_DEPTH, MAX_FILE_BYTES
 from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.resolved import Resolved, base_origin, to_toml
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
 from torchtitan_diloco.config.schema.fields import get, items, keys
-from torchtitan_diloco.config.schema.ranges import TRANSFORMERS
 from torchtitan_diloco.config.schema.run import BaseCalls, RunConfig
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.config.tokenizer import rename_corpora
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError, Problems
@@ -45,7 +46,6 @@ from torchtitan_diloco.config.validation.timeouts import initial_member_notes
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.registry import OPTION_TABLES, OUTER, is_known, is_option, options_in
-from torchtitan_diloco.outer.spec import RunDefaults
 
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
 

@@ -11,13 +11,14 @@ import tomli_w
 
 from torchtitan_diloco.config.parsing.expansion import escape_paths, require_expanded
 from torchtitan_diloco.config.parsing.values import WrongValue, check_value
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.fields import get, keys, kinds
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.registry import is_option
-from torchtitan_diloco.outer.spec import Identity, RunDefaults
+from torchtitan_diloco.outer.spec import Identity
 
 ABSENT = "none"
 """Stands for an absent value where leaving the key out would mean something else."""

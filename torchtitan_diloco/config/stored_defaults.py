@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name, island_of
 from torchtitan_diloco.store.hub_state import stored_terms

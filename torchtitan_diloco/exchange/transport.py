@@ -1,7 +1,7 @@
 """The transport interface of "diloco" and "local_sgd", and the registry of transports. Only an island's rank 0 holds one.
 
 The other methods need other interfaces: "decoupled" the subclass in ``exchange.decoupled``, "gossip" a ``Mailbox`` and
-"sync" a ``Lockstep``. The last two have no registry.
+"sync" a ``Lockstep``. The last two have no registry. ``DrainDelay`` times the departure of a transport.
 """
 
 from abc import ABC, abstractmethod
@@ -12,6 +12,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import torch
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.traits import TransportTraits, declare_transport
 from torchtitan_diloco.errors import RunEnded, UserError
 from torchtitan_diloco.outer.history.lineage import Fork
@@ -20,8 +21,13 @@ from torchtitan_diloco.outer.outcome import Receipts, SlotResult
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import TRANSPORT, Registry
 from torchtitan_diloco.outer.slots import Pace, SlotClock
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
+from torchtitan_diloco.util.runtime import time
+
+SIGNAL_SKEW_S = 2.0
+"""Allowed skew between the islands' stop signals, in addition to the current inner step."""
+MAX_DRAIN_DELAY_S = 8.0
+"""The longest drain delay. torchrun kills 30 s after its SIGTERM, and a checkpoint is to be written in that time."""
 
 
 class Merge(Protocol):
@@ -414,3 +420,28 @@ def register_transport(
 def transport_class(name: str) -> MakeTransport:
     """Raises UserError, listing what is registered, for an unknown name."""
     return _TRANSPORTS.find(name)
+
+
+class DrainDelay:
+    """Determines how long an island remains a member after a stop request. Rank 0's transport owns it.
+
+    The delay lets islands that are signalled at about the same time drain together. They notice a stop request only
+    between inner steps. If one left immediately, the others would commit the open slots without it. On resume it would
+    be behind and lose the training since its last slot.
+    """
+
+    def __init__(self) -> None:
+        self._stepped = 0.0
+        self._step_s = 0.0
+
+    def stepped(self) -> None:
+        """Record a completed inner step."""
+        now = time.monotonic()
+        self._step_s = now - self._stepped if self._stepped else 0.0
+        self._stepped = now
+
+    def stay(self, others: Callable[[], bool] = lambda: True) -> None:
+        """Block until peers have had time to notice their stop requests, or ``others`` reports that none remain."""
+        until = time.monotonic() + min(SIGNAL_SKEW_S + self._step_s, MAX_DRAIN_DELAY_S)
+        while time.monotonic() < until and others():
+            time.sleep(0.05)

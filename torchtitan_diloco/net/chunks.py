@@ -1,7 +1,6 @@
-"""Transfer payloads over several HTTP connections in chunks, each a short retryable request, and limit their rate."""
+"""Transfer payloads over several HTTP connections in chunks, each a short retryable request."""
 
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, ThreadPoolExecutor
@@ -142,38 +141,3 @@ def _receive(what: str, request: Request, offset: int, memory: memoryview) -> No
 
 def _total(ranges: Iterable[tuple[int, int]]) -> int:
     return sum(stop - start for start, stop in ranges)
-
-
-class TokenBucket:
-    """Lets ``rate`` bytes per second through on average, and ``burst_s`` seconds' worth at once. Thread-safe.
-
-    The limit spares a shared link and the CPU. A ``rate`` of 0 means no limit. Tests pass ``clock`` and ``sleep``.
-    """
-
-    def __init__(
-        self,
-        rate: float,
-        burst_s: float = 0.1,
-        clock: Callable[[], float] = time.monotonic,
-        sleep: Callable[[float], None] = time.sleep,
-    ) -> None:
-        self._rate = rate
-        self._burst = rate * burst_s
-        self._clock = clock
-        self._sleep = sleep
-        self._lock = threading.Lock()
-        self._level = self._burst
-        self._at = clock()
-
-    def take(self, size: int) -> None:
-        """Block until ``size`` bytes may be sent. Any excess over the burst size delays the next call."""
-        if self._rate <= 0:
-            return
-        with self._lock:
-            now = self._clock()
-            self._level = min(self._burst, self._level + (now - self._at) * self._rate)
-            self._at = now
-            wait = max(0.0, -self._level / self._rate)
-            self._level -= size
-        if wait > 0:
-            self._sleep(wait)

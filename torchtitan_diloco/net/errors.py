@@ -9,9 +9,9 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.outer.description import parse_description
-from torchtitan_diloco.outer.spec import RunDefaults
 
 Kind = Literal[
     "malformed", "refused", "stranger", "gone", "forbidden", "unseated", "untrusted", "busy", "rolled_back", "other_run",

@@ -1,13 +1,10 @@
 """The messages and clients of the commands that address a hub without joining its run.
 
-These are `rollback`, `amend URL` and `hub evict`, and the request for the run spec. Without a hub, commands learn of a
-rollback from the Lighthouse.
+These are `rollback`, `amend URL` and `hub evict`, and the request for the run spec.
 """
 
-import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 import httpx
@@ -15,30 +12,23 @@ import msgspec
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.http.client import EPOCH, ISLAND, RUN, HubAuth, as_header, make_client, route_to
 from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
-from torchtitan_diloco.net.mark_status import with_news
-from torchtitan_diloco.net.marks import marks_of_run, replica_ids
-from torchtitan_diloco.net.reachability import moved_address, needs_lighthouse
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, TOKENS, WEIGHTS
-from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of, tokens_of
-from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, standing
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.commit_marker import Files
-from torchtitan_diloco.store.rollbacks import newest_state, read_news, store_news
 from torchtitan_diloco.util.schema import Natural
-
-logger = logging.getLogger(__name__)
 
 ROLLBACK_ROUTE = "/rollback"
 AMENDMENTS_ROUTE = "/amendments"
 TERMS_ROUTE = "/terms"
 
-TIMEOUT_S = 5.0  # of the requests for the run spec and for the Lighthouse's marks
+TIMEOUT_S = 5.0  # of the request for the run spec
 CANNOT_SKIP = (
     "--skip-data: the run has recorded no data positions, as before release 1.0 without [[data.sources]]; to skip the data "
     "anyway, roll back without this option while the islands train, because their loaders then keep their positions"
@@ -236,19 +226,3 @@ def _terms_in(response: httpx.Response, url: str, island: int) -> dict[str, Any]
     if not response.is_success:
         raise UserError(f"{url} refuses island {island}: {reply['error']}")
     return reply if "terms" in reply else {}
-
-
-def ask_lighthouse(config: RunConfig, island: int, folder: Path, checkpoints: Path) -> None:
-    """Store in an island's folder what has happened to the run since its last job. Without an answer, the folder stands."""
-    if not needs_lighthouse(config) or (state := newest_state(checkpoints)) is None:
-        return
-    try:
-        address = moved_address(config) or config.lighthouse.address
-        replicas = replica_ids(address, TIMEOUT_S) if address else []
-    except (Resumable, UserError) as error:
-        logger.info("a rollback at another site would go unnoticed: %s", error)
-        return
-    marks = marks_of_run(replicas, config.job.name)
-    began = (origin_of(state) or UNKNOWN_ORIGIN).began
-    held = standing(generation_of(state), tokens_of(state))
-    store_news(folder, with_news(read_news(folder), marks, island, began, held))

@@ -14,6 +14,7 @@ import xxhash
 from msgspec import Meta, to_builtins
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.fields import declared
 from torchtitan_diloco.config.schema.ranges import OUTER_LR, OfRule, Range
 from torchtitan_diloco.config.schema.semi_sync import (
@@ -62,7 +63,6 @@ from torchtitan_diloco.outer.spec import (
     MODEL_OUTPUTS,
     UNFUSED_RDA,
     ModelOutputs,
-    RunDefaults,
     describe_differences,
     identity_differences,
     identity_in,

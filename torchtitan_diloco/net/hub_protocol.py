@@ -11,12 +11,12 @@ import msgspec
 from msgspec import field
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.errors import OtherRelease
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
 from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.slots import Pace
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.util.schema import Natural, convert
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, lt=1e9)]

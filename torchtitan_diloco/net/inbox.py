@@ -8,9 +8,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.util.schema import convert
 
 PHASES = ("joining", "ready", "training", "done", "left", "failed")

@@ -1,15 +1,21 @@
 """The state of a run as its Lighthouse's marks show it: each site, the holders of the model, the end and the amendments.
 
-The start rule and `status` both use it. Marks are given oldest first, as ``net.marks.parse`` returns them.
+The start rule and `status` both use it, and so do the commands that must learn of a rollback without a hub. Marks are given
+oldest first, as ``net.marks.parse`` returns them.
 """
 
+import logging
 import math
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.net.marks import Mark
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.net.marks import Mark, marks_of_run, replica_ids
+from torchtitan_diloco.net.reachability import moved_address, needs_lighthouse
 from torchtitan_diloco.observe.summary.island_log import LEASE_S
 from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.observe.views.tables import Column, count
@@ -21,9 +27,20 @@ from torchtitan_diloco.outer.history.in_effect import (
     with_pending,
     without_overruled,
 )
-from torchtitan_diloco.outer.history.rollback import Rollback, is_undone, since, united, unpack
+from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of, tokens_of
+from torchtitan_diloco.outer.history.rollback import (
+    Rollback,
+    generation_of,
+    is_undone,
+    since,
+    standing,
+    united,
+    unpack,
+)
 from torchtitan_diloco.store.events import NO_DATA
-from torchtitan_diloco.store.rollbacks import News
+from torchtitan_diloco.store.rollbacks import News, newest_state, read_news, store_news
+
+logger = logging.getLogger(__name__)
 
 MARK_DELAY_S = 7200.0
 """The silence that marks alone cannot tell from training, because an island marks only after a merge."""
@@ -38,6 +55,7 @@ COLUMNS = (
     Column("tokens_merged", "tokens in its model", count),
     Column("place", "folder"),
 )
+TIMEOUT_S = 5.0  # of a command's request for the marks
 
 
 def marks_of_origin(marks: Sequence[Mark], began: int) -> list[Mark]:
@@ -289,3 +307,19 @@ def marks_lines(status: Mapping[str, Any]) -> Iterator[str]:
     if in_effect := {key: value for key, value in status["settings_in_effect"].items() if key != TOKENS}:
         yield f"In effect, whatever the files say: {describe_request(in_effect)}"
     yield "One site marks every five minutes, and a killed job leaves no mark. For losses, run `status` at a site."
+
+
+def ask_lighthouse(config: RunConfig, island: int, folder: Path, checkpoints: Path) -> None:
+    """Store in an island's folder what has happened to the run since its last job. Without an answer, the folder stands."""
+    if not needs_lighthouse(config) or (state := newest_state(checkpoints)) is None:
+        return
+    try:
+        address = moved_address(config) or config.lighthouse.address
+        replicas = replica_ids(address, TIMEOUT_S) if address else []
+    except (Resumable, UserError) as error:
+        logger.info("a rollback at another site would go unnoticed: %s", error)
+        return
+    marks = marks_of_run(replicas, config.job.name)
+    began = (origin_of(state) or UNKNOWN_ORIGIN).began
+    held = standing(generation_of(state), tokens_of(state))
+    store_news(folder, with_news(read_news(folder), marks, island, began, held))

@@ -39,8 +39,8 @@ from torchtitan_diloco.net.tokens import TokenFile, how_to_copy
 from torchtitan_diloco.observe.summary.builder import TEXT_LIMIT
 from torchtitan_diloco.observe.summary.folder import IslandLog
 from torchtitan_diloco.observe.summary.model import IslandReport, Run, Summary, Totals
-from torchtitan_diloco.observe.wandb_run import RUN_ID
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.store.folder import IslandPaths, island_name
 from torchtitan_diloco.util.files import Lines, write_whole
 
 logger = logging.getLogger(__name__)
 
-RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 SELECTORS = ("WANDB_RESUME_FROM", "WANDB_FORK_FROM")
 """Variables that select a W&B run by themselves."""
 

@@ -3,13 +3,9 @@
 ``amendments.differing_values`` makes the comparison. A key that does not apply to a run is absent.
 """
 
-import hashlib
 from collections.abc import Mapping
-from enum import IntEnum
 from statistics import median
 from typing import Any, TypedDict
-
-import msgspec
 
 from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
 from torchtitan_diloco.outer.samples import assignment
@@ -123,45 +119,3 @@ def _describe_other_function(mine: ModelOutputs, theirs: ModelOutputs, there: st
         f"loss differs by {difference:.3g}, and rounding explains {loss_tolerance(mine, theirs):.3g}; install the same "
         "version of the code of job.base at all sites, see docs/reference/own-code.md#islands-with-different-code)"
     )
-
-
-class DefaultsSource(IntEnum):
-    """Where an island has its defaults from. A higher source takes precedence."""
-
-    RELEASE = 0
-    """The installed release, because nothing at the island's site shows that the run has begun."""
-    ORIGIN = 1
-    """In part the checkpoint that the run branches from."""
-    RUN = 2
-    """The run itself, which has begun."""
-
-
-class RunDefaults(msgspec.Struct, frozen=True):
-    """The defaults that a run began with: the value that each kept key has if the file does not set it.
-
-    Islands and hubs pass these on, but never compare them.
-
-    Attributes:
-        values: Dotted key -> JSON value. Empty if the trainer was not configured from a TOML file.
-    """
-
-    values: dict[str, Any] = msgspec.field(default_factory=dict)
-    source: DefaultsSource = DefaultsSource.RELEASE
-
-    def as_begun(self) -> "RunDefaults":
-        """Return these defaults as those of a run that has begun with them."""
-        return RunDefaults(self.values, DefaultsSource.RUN)
-
-    def to_dict(self) -> dict[str, Any]:
-        """Return JSON data. TorchTitan calls this to print or save the trainer's configuration."""
-        return {"values": self.values, "source": self.source.name}
-
-    def abridged(self) -> "RunDefaults":
-        """Return a short form for frequent messages, on which ``yields_to`` gives the same results."""
-        digest = hashlib.sha256(msgspec.json.encode(self.values, order="sorted")).hexdigest()[:16]
-        return RunDefaults({"digest": digest} if self.values else {}, self.source)
-
-    def yields_to(self, other: "RunDefaults") -> bool:
-        """Return whether an island must read its file again with the ``other`` defaults, before it joins."""
-        are_known = bool(self.values and other.values)
-        return are_known and self.source < other.source and self.values != other.values

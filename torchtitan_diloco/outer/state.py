@@ -46,7 +46,7 @@ from torchtitan_diloco.outer.history.lineage import (
 from torchtitan_diloco.outer.history.rollback import Rollback, combined_lineage, generation_of, rollbacks_of
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import Turns, spread
-from torchtitan_diloco.outer.merge.linear import ConsensusSums
+from torchtitan_diloco.outer.merge.rules import ConsensusSums
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.base import Average, OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER

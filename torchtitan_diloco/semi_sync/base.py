@@ -1,5 +1,6 @@
 """The interface, inputs and registry of semi-synchronous methods."""
 
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -8,6 +9,7 @@ from typing import Any, Protocol
 
 import torch
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
@@ -23,10 +25,11 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.registry import METHOD, Registry
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.semi_sync.data.assignment import SampleFeed
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.store.events import Trace
+
+logger = logging.getLogger(__name__)
 
 
 class Losses(Protocol):
@@ -300,3 +303,9 @@ def make_method(setup: Setup) -> SemiSync:
             f'training.tokens: is not supported with semi_sync.method = "{setup.config.method}"; remove it'
         )
     return method_class(setup.config.method)(setup)
+
+
+def log_skipped_steps(setup: Setup, step: int, target: int, reason: str) -> None:
+    """Warn on the gateway if the island jumps forward from ``step`` to ``target``."""
+    if target > step and setup.group.is_gateway:
+        logger.warning("island %d skips steps %d to %d: %s", setup.island, step + 1, target, reason)

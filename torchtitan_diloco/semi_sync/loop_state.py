@@ -9,7 +9,7 @@ from safetensors.torch import save_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.sharding import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
-from torchtitan_diloco.observe.figures import Cause
+from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.budget import Budget, merged_tokens
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, Amendment
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_pending

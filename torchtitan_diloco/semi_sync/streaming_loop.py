@@ -9,9 +9,9 @@ from dataclasses import replace
 import torch
 
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.observe.figures import Cause
+from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.slots import IDLE_STRIDES, LATE_STEPS, stride
-from torchtitan_diloco.semi_sync.counters import log_skipped_steps
+from torchtitan_diloco.semi_sync.base import log_skipped_steps
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.entry.ranks import Entry
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls

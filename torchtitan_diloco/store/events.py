@@ -37,6 +37,9 @@ NO_DATA = "no_data"
 NOT_JOINED = "not_joined"
 """The alert of a job that could not join the run. Unlike the others it outlasts a restart, until the island joins."""
 
+RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
+"""Environment variable by which a launcher names the run; without it `job.name` does."""
+
 
 def describe_wait(event: dict[str, Any]) -> str:
     """Format a `waiting` event as "whom (why)"."""

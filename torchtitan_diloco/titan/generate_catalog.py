@@ -17,14 +17,14 @@ from typing import Any
 from unittest.mock import patch
 
 from torchtitan_diloco.config.schema.fields import get, keys, sections
-from torchtitan_diloco.config.schema.ranges import (
+from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig
+from torchtitan_diloco.config.schema.titan_names import (
     CATALOG_ADDITIONS,
     CATALOG_FILE,
     TEXT_MODELS,
     is_user_base,
     text_models,
 )
-from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
 from torchtitan_diloco.titan.own_code.classes import (

@@ -19,7 +19,7 @@ from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.gossip.remote import open_mailbox
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
 from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload
-from torchtitan_diloco.island import parameters
+from torchtitan_diloco.island.frozen import freeze, were_frozen_exchanged
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.lifecycle.walltime import QUEUED
@@ -38,15 +38,16 @@ from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.semi_sync.methods.sync.quorum import open_lockstep
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
-from torchtitan_diloco.store.events import JOBS_LEFT, TOGETHER, Trace
+from torchtitan_diloco.store.events import JOBS_LEFT, RUN_ID, TOGETHER, Trace
 from torchtitan_diloco.store.folder import IslandPaths, StepPaths
 from torchtitan_diloco.store.milestones import is_milestone
 from torchtitan_diloco.store.tape import has_averaged_buffers
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.lr_schedule import move_schedule
 from torchtitan_diloco.titan.model.outputs import probe_logits
-from torchtitan_diloco.titan.optimizers import GroupedOptimizers, check_groups, group_numbers, move_schedule
+from torchtitan_diloco.titan.optimizers import GroupedOptimizers, check_groups, group_numbers
 from torchtitan_diloco.titan.own_code.checks import checked_masters, state_renewal
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.util.process import LAUNCHER_PID
@@ -54,8 +55,6 @@ from torchtitan_diloco.util.units import epoch_seconds
 
 logger = logging.getLogger(__name__)
 
-RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
-"""Environment variable by which a launcher names the run; without it `job.name` does."""
 JOB_NODES = "DILOCO_JOB_NODES"
 
 
@@ -132,12 +131,10 @@ def build_setup(
 def _exchanged_parameters(trainer: Trainer, group: IslandGroup, masters: MasterCopies) -> IslandParameters:
     config = trainer.config
     traits = config.semi_sync.traits
-    omit = parameters.freeze(trainer.model_parts, config.freeze, group)
+    omit = freeze(trainer.model_parts, config.freeze, group)
     keep = config.island.exchange_frozen or traits.per_step or traits.standalone
     if omit and not keep and config.checkpoint.enable:
-        keep = group.broadcast(
-            group.rank == 0 and parameters.were_frozen_exchanged(Path(trainer.checkpointer.folder))
-        )
+        keep = group.broadcast(group.rank == 0 and were_frozen_exchanged(Path(trainer.checkpointer.folder)))
     averaged = _averaged_buffers(trainer, group) if traits.has_slots else []
     config.agreement.update(buffers.as_settings(averaged))
     return IslandParameters(trainer.model_parts, group, () if keep else omit, averaged, masters)

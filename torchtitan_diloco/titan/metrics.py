@@ -21,7 +21,7 @@ from torch.utils.tensorboard import SummaryWriter
 from torchtitan.tools import utils
 
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.observe.figures import Score, scores, source_fields
+from torchtitan_diloco.observe.scores import Score, scores, source_fields
 from torchtitan_diloco.observe.wandb_run import MetricHistory, WandbWriter, exported, thinned
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.titan.api import DIMS, LoggerContainer, MetricsProcessor

@@ -1,12 +1,11 @@
-"""Trainer settings that an island adds to TorchTitan's configuration, or applies differently."""
+"""Trainer settings that an island adds to TorchTitan's configuration."""
 
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import Annotated, Any
 
 import tyro
-from torchtitan.distributed import utils as dist_utils
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,
@@ -16,8 +15,7 @@ from torchtitan_diloco.config.schema.diloco import (
 )
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.config.schema.run import BaseCalls
-from torchtitan_diloco.outer.spec import RunDefaults
-from torchtitan_diloco.titan.api import DIMS, ParallelDims, Trainer
+from torchtitan_diloco.titan.api import Trainer
 
 
 @dataclass(kw_only=True, slots=True)
@@ -78,25 +76,3 @@ class IslandTrainerConfig(Trainer.Config):
     """Spares the comparison of the sites' model code further calls of the user's function."""
     base_notes: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
     """What the island wraps, replaces or changes in the config of the user's function; empty without such a function."""
-
-
-@dataclass(slots=True)
-class TrainTimeout:
-    """Applies ``comm.train_timeout_seconds`` after the first step of a process, whatever that step's number.
-
-    TorchTitan applies it at ``loaded_step + 1`` only, which an island skips when it heals or catches up.
-    """
-
-    seconds: float
-    dims: ParallelDims
-    loaded_step: int = 0
-    warmed_up: bool = False
-    """Whether this process has trained a step, and so is past compilation and lazy initialization."""
-    applied: bool = False
-
-    def between_steps(self, step: int) -> None:
-        """Call on all ranks, after the checkpoint and the validation of ``step``."""
-        if self.warmed_up and not self.applied:
-            self.applied = True
-            if step != self.loaded_step + 1:
-                dist_utils.set_pg_timeouts(timeout=timedelta(seconds=self.seconds), **{DIMS: self.dims})

@@ -10,8 +10,8 @@ from typing import Any
 
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.titan import require_supported
 from torchtitan_diloco.errors import UserError

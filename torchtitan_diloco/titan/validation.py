@@ -14,7 +14,7 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, outlast_signals
-from torchtitan_diloco.observe.figures import Score, mixture_score
+from torchtitan_diloco.observe.scores import Score, mixture_score
 from torchtitan_diloco.titan.api import DATA_PARALLEL, BaseValidator, Validator
 from torchtitan_diloco.titan.loaders.dataloader import HeldOutLoader
 from torchtitan_diloco.titan.loaders.partition import (

@@ -1,4 +1,4 @@
-"""Network addresses and sockets: choose an address that peers can reach, and listen on it.
+"""Network addresses and sockets: choose an address that peers can reach, listen on it, and describe a failed connection.
 
 No address is guessed from the host name. Errors name the setting to change.
 """
@@ -276,3 +276,16 @@ def write_port(path: Path, port: int | str) -> None:
         raise UserError(
             f"--port-file {path}: cannot be written: {error.strerror}; give a writable path"
         ) from None
+
+
+def connection_failure(error: BaseException) -> str:
+    """Describe a connection failure."""
+    if isinstance(error, TimeoutError):
+        return "no answer: packets are dropped in transit"
+    if isinstance(error, ConnectionRefusedError):
+        return "refused: the host is reachable, but nothing listens at that port"
+    if isinstance(error, socket.gaierror):
+        return "the name does not resolve here"
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror.lower()
+    return str(error) or type(error).__name__

@@ -1,13 +1,17 @@
-"""Check the installed versions of TorchTitan, PyTorch and TorchFT, without importing them."""
+"""Check and describe the installed versions of TorchTitan, PyTorch and TorchFT, without importing them."""
 
 import importlib.metadata
 import importlib.util
+import json
+import platform
 import re
+import subprocess
 import sys
 from collections.abc import Collection
 from itertools import product
 from pathlib import Path
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.errors import Finding, UserError
 
 INSTALL_03 = 'pip install "torchtitan==0.3.*"'
@@ -28,6 +32,17 @@ INSTALL_TORCHFT = (
     'install TorchFT 0.2.0: `pip uninstall torchft-nightly; pip install --force-reinstall --no-deps "torchft==0.2.0"`, '
     "or build that version from source on aarch64 or Python 3.14"
 )
+
+# Runs in its own process: a broken driver may crash it, and its context must not occupy a GPU afterwards.
+_ASK_TORCH = """
+import json, torch
+found = {"cuda": torch.version.cuda, "rocm": torch.version.hip, "devices": "CPU"}
+if torch.accelerator.is_available():
+    found["devices"] = f"{torch.accelerator.device_count()} x {torch.get_device_module().get_device_name(0)}"
+if torch.cuda.is_available() and torch.distributed.is_nccl_available():
+    found["nccl"] = ".".join(map(str, torch.cuda.nccl.version()))
+print(json.dumps({name: value for name, value in found.items() if value}))
+"""
 
 
 def installed(package: str) -> str:
@@ -132,3 +147,27 @@ def torchft_import_failure(setting: str, error: ImportError) -> UserError:
             f"{remedy}; or change that setting",
         )
     )
+
+
+def versions(timeout_s: float) -> dict[str, str]:
+    """Describe the installation: its packages, platform and devices."""
+    found = {
+        "torchtitan_diloco": __version__,
+        "python": platform.python_version(),
+        "platform": platform.platform(),
+    }
+    for package in ("torch", "torchtitan"):
+        try:
+            found[package] = importlib.metadata.version(package)
+        except importlib.metadata.PackageNotFoundError:
+            found[package] = "not installed"
+    found["torchft"] = torchft_version() or "not installed"
+    try:
+        asked = subprocess.run(
+            [sys.executable, "-c", _ASK_TORCH], capture_output=True, timeout=timeout_s, check=True
+        )
+    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+        output = (error.stderr or b"torch did not answer").decode(errors="replace")
+        reason = output.strip().rpartition("\n")[2]
+        return found | {"devices": f"unknown ({reason})"}
+    return found | dict(json.loads(asked.stdout.splitlines()[-1]))

@@ -14,7 +14,7 @@ from safetensors.torch import save
 
 from benchmarks.speed_up import programs
 from benchmarks.speed_up.campaign.arms import HEARTBEAT_TIMEOUT_S, HOUR_S, SAVE_EVERY
-from torchtitan_diloco.exchange import timeouts
+from torchtitan_diloco.exchange import transport
 from torchtitan_diloco.util.files import write_whole
 
 REQUEST = "snapshot-wanted"
@@ -54,7 +54,7 @@ def our_job(words: list[str], probe: JobProbe, end: float | None = None) -> None
     if end is not None:
         os.environ["SLURM_JOB_END_TIME"] = str(math.ceil(end))
     # A leaving island waits two seconds for its peers. That has no setting, and would be 24 minutes of the calendar.
-    timeouts.SIGNAL_SKEW_S *= HOUR_S / 3600
+    transport.SIGNAL_SKEW_S *= HOUR_S / 3600
     programs.our_island(words, probe.before_rest)
 
 

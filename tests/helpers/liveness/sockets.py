@@ -31,7 +31,7 @@ LEASE_S = 2.0
 SHORTER = {
     "exchange.hub_client.http": {"REQUEST_S": 0.5, "CONNECT_S": 0.5, "CHUNK_S": 1.0},
     "exchange.hub_client.connection": {"LEAVE_TIMEOUT_S": 0.5},
-    "exchange.timeouts": {"SIGNAL_SKEW_S": 0.1},
+    "exchange.transport": {"SIGNAL_SKEW_S": 0.1},
     "hub.core.coordinator": {"RETURN_S": 1.0},
 }
 

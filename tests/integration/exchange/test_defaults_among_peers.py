@@ -11,11 +11,11 @@ from tests.helpers import gossip, replicas
 from tests.helpers.timeouts import HANG_S, until
 from tests.integration.exchange.test_gloo_bootstrap import with_history
 from tests.integration.exchange.test_gloo_transport import Gateway, leave
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.diloco import IslandConfig, TransportConfig
 from torchtitan_diloco.errors import OtherDefaults, UserError
 from torchtitan_diloco.exchange.gossip.remote import DirectMailbox
 from torchtitan_diloco.exchange.transport import Hello
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 
 OLD, NEW = {"semi_sync.apply": "replace"}, {"semi_sync.apply": "rebase"}
 

@@ -21,7 +21,7 @@ from torchtitan_diloco.exchange.gloo import data_plane
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 from torchtitan_diloco.exchange.peer.messages import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
-from torchtitan_diloco.net.chunks import TokenBucket
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.outer.quorum import Member
 
 CHUNK = 1000

@@ -14,7 +14,7 @@ from tests.helpers.island_crash import kill
 from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange import timeouts
+from torchtitan_diloco.exchange import transport as transport_module
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.exchange.peer.protocol import Merge
@@ -540,7 +540,7 @@ def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_
     patient_lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first is told before it has offered the slot, the second after: both go on from there one day."""
-    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 2.0)
+    monkeypatch.setattr(transport_module, "SIGNAL_SKEW_S", 2.0)
     a, b = founded(patient_lighthouse, 2)
     b.offer(1.0)
     with ThreadPoolExecutor(1) as pool:
@@ -556,7 +556,7 @@ def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_
 def test_an_island_that_goes_alone_holds_the_others_up_for_a_moment(
     lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 0.5)
+    monkeypatch.setattr(transport_module, "SIGNAL_SKEW_S", 0.5)
     a, b = founded(lighthouse, 2)
     b.offer(1.0)
     a.transport.leave("drain")

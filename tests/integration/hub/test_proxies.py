@@ -7,7 +7,8 @@ from tests.helpers.site_proxies import ConnectProxy, PlainProxy
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.http import HubLink
-from torchtitan_diloco.net.chunks import CHUNK, TokenBucket
+from torchtitan_diloco.net.chunks import CHUNK
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.outer.quorum import Member
 
 SLOTS = 10

@@ -28,12 +28,12 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerServer
 from torchtitan_diloco.hub.workers.service import START
-from torchtitan_diloco.net.chunks import TokenBucket
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http.body import CHECKSUM
 from torchtitan_diloco.net.http.client import INCARNATION, ISLAND
 from torchtitan_diloco.net.http.client import RUN as RUN_HEADER
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tokens import read_tokens
 from torchtitan_diloco.outer.quorum import Member
 

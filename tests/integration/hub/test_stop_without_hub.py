@@ -12,7 +12,7 @@ from harness.hub_islands import HubIsland, together
 from tests.helpers.disks import delete
 from tests.helpers.hub_proxy import HubProxy, Request
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.exchange import timeouts
+from torchtitan_diloco.exchange import transport as transport_module
 from torchtitan_diloco.exchange.hub_client import connection
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
@@ -127,7 +127,7 @@ def test_an_island_behind_a_spool_does_not_wait_for_a_mirror_that_is_away(make_h
 def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_another(
     make_hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(timeouts, "SIGNAL_SKEW_S", 2.0)
+    monkeypatch.setattr(transport_module, "SIGNAL_SKEW_S", 2.0)
     hub = make_hub()
     first, second = (HubIsland(island, [hub.url]) for island in range(2))
     together([first.join, second.join], 30.0)

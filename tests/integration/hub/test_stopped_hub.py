@@ -21,7 +21,7 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.storage.island_records import WriteQueue
+from torchtitan_diloco.hub.storage.journal import WriteQueue
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.spool_files import Outbox, folders

@@ -14,7 +14,7 @@ from tests.unit.compat import formats, scenario
 from torchtitan_diloco.cli import dispatch, sweep
 from torchtitan_diloco.hub.storage.island_records import GossipProgress
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.island import parameters
+from torchtitan_diloco.island.frozen import were_frozen_exchanged
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.observe.summary.folder import load_hub_report
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
@@ -83,9 +83,7 @@ def resume_sparse() -> dict[str, Any]:
 
 
 def later_checkpoints() -> dict[str, Any]:
-    exchanged = {
-        name: parameters.were_frozen_exchanged(Path(f"outputs/{name}/island-0/checkpoint")) for name in RUNS
-    }
+    exchanged = {name: were_frozen_exchanged(Path(f"outputs/{name}/island-0/checkpoint")) for name in RUNS}
     return formats.outer_checkpoints(RUNS) | {"frozen parameters were exchanged": exchanged}
 
 

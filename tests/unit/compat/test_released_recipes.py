@@ -13,10 +13,10 @@ from torchtitan_diloco.cli import init
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.reader import island_configs
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.fields import as_data, items
 from torchtitan_diloco.config.validation import consistency
 from torchtitan_diloco.outer.history.amendments import differences
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.workflows.init import text
 

@@ -17,11 +17,11 @@ from torchtitan.trainer import Trainer  # noqa: E402
 
 from torchtitan_diloco.config import defaults  # noqa: E402
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml  # noqa: E402
-from torchtitan_diloco.config.schema import catalog, ranges  # noqa: E402
+from torchtitan_diloco.config.schema import catalog, titan_names  # noqa: E402
 from torchtitan_diloco.config.schema.catalog import bases  # noqa: E402
 from torchtitan_diloco.config.schema.fields import get, put  # noqa: E402
-from torchtitan_diloco.config.schema.ranges import TEXT_MODELS  # noqa: E402
 from torchtitan_diloco.config.schema.run import RunConfig  # noqa: E402
+from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS  # noqa: E402
 from torchtitan_diloco.errors import UserError  # noqa: E402
 from torchtitan_diloco.titan.generate_catalog import base_config, make_table, without_hardware  # noqa: E402
 from torchtitan_diloco.titan.translate import trainer_config  # noqa: E402
@@ -39,9 +39,9 @@ def test_the_names_that_validate_knows_are_those_that_torchtitan_and_torch_take(
     from torch.distributed.pipelining.schedules import get_schedule_class
     from torchtitan.hf_datasets.text_datasets import DATASETS
 
-    assert set(ranges.DATASETS) == set(DATASETS) - {"sums"}  # which the example project registers
-    assert DATASETS["c4_test"].path == ranges.TEST_SET
-    with pytest.raises(ValueError, match=re.escape(str(list(ranges.PIPELINE_SCHEDULES)))):
+    assert set(titan_names.DATASETS) == set(DATASETS) - {"sums"}  # which the example project registers
+    assert DATASETS["c4_test"].path == titan_names.TEST_SET
+    with pytest.raises(ValueError, match=re.escape(str(list(titan_names.PIPELINE_SCHEDULES)))):
         get_schedule_class("none of them")
 
 

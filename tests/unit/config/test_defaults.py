@@ -8,6 +8,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
 from torchtitan_diloco.config import defaults, support
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.ranges import SAME_UPDATE
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -15,7 +16,6 @@ from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.config.traits import TRANSPORTS, TransportTraits, method_traits
 from torchtitan_diloco.config.validation.consistency import LOCKSTEP, must_agree
 from torchtitan_diloco.config.validation.warnings import interval_notes
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.workflows.check import findings
 

@@ -10,10 +10,10 @@ from torchtitan_diloco.api.repeats import _is_same_run
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.load import load_again, load_config, to_toml
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.reading.samples import open_sources
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import edition_1
 from torchtitan_diloco.workflows.run import launch
 from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder, run_record

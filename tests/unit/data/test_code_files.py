@@ -9,6 +9,7 @@ import pytest
 
 from tests.helpers.divided_corpora import TOKENIZER, command, prepare_share
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.tokenizer import auto_ending
 from torchtitan_diloco.data.manifest import load_manifest
@@ -16,7 +17,6 @@ from torchtitan_diloco.data.preparing import prepare as prepare_module
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.samples import open_sources
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 
 CODE = "import math\n\n\nclass Shape:\n    sides = {}\n\n    def area(self):\n        return math.pi\n"

@@ -11,8 +11,8 @@ from tests.helpers.token_files import write_tokens
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config, to_toml
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.data.reading.source_weights import known_weights
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 

@@ -19,8 +19,8 @@ from tests.integration.exchange.conftest import serve
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.exchange import deadline
 from torchtitan_diloco.exchange import heal as taking
-from torchtitan_diloco.exchange import timeouts
 from torchtitan_diloco.exchange.gloo import control_plane, rendezvous
 from torchtitan_diloco.exchange.hub_client import connection, http, session
 from torchtitan_diloco.hub.core.membership import Timeouts
@@ -59,7 +59,7 @@ def lighthouse() -> Iterator[LighthouseConfig]:
 def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Download]:
     download = Download()
     clock = SimpleNamespace(monotonic=download.monotonic, time=time.time, sleep=time.sleep)
-    for module in (connection, session, timeouts, rendezvous, control_plane):
+    for module in (connection, session, deadline, rendezvous, control_plane):
         monkeypatch.setattr(module, "time", clock)
     for module in (control_plane, routes):
         monkeypatch.setattr(module, "chunk_of", download.serve)

@@ -14,6 +14,7 @@ from harness.hub_islands import RUN
 from harness.threaded_run import serving
 from tests.helpers.lone_island import island_at
 from tests.helpers.timeouts import HANG_S, until
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.errors import OtherDefaults
@@ -22,7 +23,6 @@ from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_commands import fetch_terms
 from torchtitan_diloco.net.hub_protocol import Problem
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.hub_state import stored_terms
 
 OF_RUN = RunDefaults({"semi_sync.codec.wire": "fp32"})

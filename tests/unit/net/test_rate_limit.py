@@ -1,6 +1,6 @@
 """The token bucket on a fake clock."""
 
-from torchtitan_diloco.net.chunks import TokenBucket
+from torchtitan_diloco.net.rate_limit import TokenBucket
 
 
 class Clock:

@@ -11,7 +11,7 @@ import pytest
 from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.monitoring import AlertsConfig
-from torchtitan_diloco.observe.reading import record_chain
+from torchtitan_diloco.observe.chain_record import record_chain
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_report, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubReport, HubState
 from torchtitan_diloco.observe.summary.watch import Facts, Watch

@@ -158,7 +158,7 @@ def test_a_summary_of_other_code_or_another_resolution_is_ignored(
     assert sum(decoded) == 3 * path.stat().st_size
 
 
-@pytest.mark.parametrize("source", ["observe/summary/builder.py", "observe/figures.py"])
+@pytest.mark.parametrize("source", ["observe/summary/builder.py", "observe/token_counts.py"])
 def test_a_job_that_outlives_an_update_of_its_code_stores_nothing_for_the_new_code(
     path: Path, tmp_path: Path, decoded: list[int], monkeypatch: pytest.MonkeyPatch, source: str
 ) -> None:

@@ -13,7 +13,7 @@ from tests.unit.compat.scenario import hub
 from tests.unit.compat.scenario import train as train_through_hub
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.parameters import WITHOUT_FROZEN
+from torchtitan_diloco.island.frozen import WITHOUT_FROZEN
 
 FROZEN = ("tok_embeddings", "layers.0.feed_forward")
 TRAINED = 2048 * 16 + 4 * 16 * 16 + 3 * 16

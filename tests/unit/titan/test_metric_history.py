@@ -12,8 +12,9 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tests.helpers import islands, tiny
 from tests.helpers.checkpointed_island import config_of, train
 from tests.helpers.text_data import numbered, text_loader, text_options
-from torchtitan_diloco.observe.wandb_run import COPIED_POINTS, RUN_ID, WandbWriter, thinned
+from torchtitan_diloco.observe.wandb_run import COPIED_POINTS, WandbWriter, thinned
 from torchtitan_diloco.semi_sync.methods.none import NoSync
+from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.titan.api import metrics
 from torchtitan_diloco.titan.metrics import WandbCurves

@@ -24,12 +24,13 @@ from tests.helpers import held_out_run, team_project
 from tests.helpers.team_project import ALONE, PROJECT, island_config, train_island, train_plain
 from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config, to_toml
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.outer.samples.assignment import FIRST_SEQUENCE
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
-from torchtitan_diloco.titan.own_code.checks import FoldedData, require_loader_parts
+from torchtitan_diloco.titan.loaders.upstream import FoldedData
+from torchtitan_diloco.titan.own_code.checks import require_loader_parts
 
 sys.path.append(str(PROJECT))
 

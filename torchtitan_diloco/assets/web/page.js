@@ -1,4 +1,4 @@
-// Draws the content built by observe/views/tables.py. Text enters the page only through textContent.
+// Draws the content built by observe/views/page.py. Text enters the page only through textContent.
 "use strict";
 
 const TIMEOUT_MS = 30000;

@@ -8,16 +8,16 @@ from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.defaults import AUTO_KEYS, BEGAN_UNWEIGHTED, KEPT_IN_SOURCES, SOURCES
 from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.layers import Layer, combine
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.config.schema.fields import get, keys, put
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.stored_defaults import inherited_defaults, own_defaults
 from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION, DEFAULT_OF_RUN
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.store.migrations.settings import edition_1_for, with_edition_of_file
 
 EDITION = "job.edition"

@@ -11,15 +11,15 @@ from typing import Any
 
 from torchtitan_diloco.config.parsing.values import nearest_choice
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.config.schema.ranges import (
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import (
     CATALOG_ADDITIONS,
     CATALOG_FILE,
     NEW_TEXT_MODELS,
     is_user_base,
     text_models,
 )
-from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.util.versions import INSTALL_04, V04, installed

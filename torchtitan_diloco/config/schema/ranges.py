@@ -1,60 +1,21 @@
 """The ranges and markers that the schema's fields declare, as in ``seed: Annotated[int, AT_LEAST_0, Agreed(why)]``.
 
-The marker of a section applies to all of its keys. ``fields.declared`` collects the markers of one class. The names that
-TorchTitan 0.3 and torch accept for some settings are listed here, so that neither is imported; a test compares them.
+The marker of a section applies to all of its keys. ``fields.declared`` collects the markers of one class.
 """
 
 import json
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from torchtitan_diloco import assets
+from torchtitan_diloco.config.schema.titan_names import PIPELINE_SCHEDULES, is_schedule
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.outer import registry
 from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.util import units
 from torchtitan_diloco.util.units import epoch_seconds
-from torchtitan_diloco.util.versions import V04, V05
-
-CATALOG_FILE = Path(assets.__file__).parent / "torchtitan.json"
-"""The catalog of models and config functions; see `catalog`."""
-CATALOG_ADDITIONS = CATALOG_FILE.with_name("torchtitan_05.json" if V05 else "torchtitan_04.json")
-"""The families and flavors that 0.4 or 0.5 adds. Everything else means there what it does on 0.3."""
-
-TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
-"""Modules of `torchtitan.models` that are trained here, and whose config functions can be a base."""
-
-NEW_TEXT_MODELS = ("deepseek_v4", "muse_spark")
-"""Those that TorchTitan 0.4 adds."""
-
-TRANSFORMERS = "transformers"
-"""The model.name of a model that TorchTitan's backend for that package builds from a config.json."""
-
-CHAT = "chat"
-"""The data set whose path is a file of conversations."""
-
-DATASETS = ("c4", "c4_test", "c4_validation")
-"""Data sets of TorchTitan's own loader."""
-
-TEST_SET = "tests/assets/c4_test"
-"""Path of "c4_test", relative to the working directory; the other data sets are downloaded."""
-
-PIPELINE_SCHEDULES = (
-    "1F1B",
-    "Interleaved1F1B",
-    "GPipe",
-    "LoopedBFS",
-    "InterleavedZeroBubble",
-    "PipelineScheduleSingle",
-    "PipelineScheduleMulti",
-    "ZBVZeroBubble",
-    "DualPipeV",
-)
-"""Schedule names of torch.distributed.pipelining (case-insensitive)."""
 
 LONGEST_S = 2_000_000
 """About three weeks. Longer times overflow 32-bit millisecond counters in gloo and the Lighthouse."""
@@ -72,26 +33,6 @@ OF_THE_TABLE = "the [[islands]] table itself sets it"
 ONE_LIGHTHOUSE = "the islands of a run share one Lighthouse"
 SAME_UPDATE = "every island makes the same optimizer step"
 SAME_SHARDS = "rank r of every island holds the same shards"
-
-
-def text_models() -> tuple[str, ...]:
-    """Names that model.name can have with the installed TorchTitan."""
-    return TEXT_MODELS + NEW_TEXT_MODELS if V04 else TEXT_MODELS
-
-
-def is_user_base(name: str) -> bool:
-    """Whether job.base names a function in the user's module, as "module:function"."""
-    return ":" in name
-
-
-def is_dataset(name: str) -> bool:
-    """Whether TorchTitan's loader has this data set (case-insensitive)."""
-    return name.lower() in (*DATASETS, CHAT)
-
-
-def _is_schedule(name: str) -> bool:
-    """Whether torch has this pipeline schedule."""
-    return name.lower() in {schedule.lower() for schedule in PIPELINE_SCHEDULES}
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +150,7 @@ FUNCTION_NAMES = Range(
     'names such as "my_module:my_function"',
 )
 TOKEN_COUNT = Range(lambda v: 1 <= v <= 10**15, "from 1 to 1e15")
-PIPELINE_SCHEDULE = Range(_is_schedule, f"one of {', '.join(PIPELINE_SCHEDULES)}", PIPELINE_SCHEDULES)
+PIPELINE_SCHEDULE = Range(is_schedule, f"one of {', '.join(PIPELINE_SCHEDULES)}", PIPELINE_SCHEDULES)
 SOURCE_WEIGHT = Range(lambda v: isinstance(v, str) or v >= 0, "at least 0")
 GATEWAYS = Range(lambda v: isinstance(v, str) or v >= 1, "at least 1")
 ONE_INTERFACE = Range(

@@ -1,5 +1,6 @@
-"""Rules between settings. To add one, add a line to `RULES`."""
+"""Rules between settings, and between the entries of arrays of tables. To add one, add a line to `RULES`."""
 
+import json
 import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -8,22 +9,19 @@ from typing import Any
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.config.schema.ranges import CHAT, DATASETS, is_dataset, is_user_base
+from torchtitan_diloco.config.schema.ranges import shards
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import CHAT, DATASETS, is_dataset, is_user_base
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.budget import broken_budget
 from torchtitan_diloco.config.validation.errors import Broken
-from torchtitan_diloco.config.validation.methods import (
-    broken_decoupled,
-    broken_gateways,
-    broken_gossip,
-    broken_tables,
-)
+from torchtitan_diloco.config.validation.methods import broken_decoupled, broken_gateways, broken_gossip
 from torchtitan_diloco.config.validation.outer_step import broken_codec, broken_merging
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.titan import broken_muon
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
+from torchtitan_diloco.standalone import mirror
 from torchtitan_diloco.store.folder import island_name
 
 MESSAGE_MBIT = 8 * 1.048576
@@ -510,3 +508,105 @@ def require_ranks(config: RunConfig, ranks: int) -> None:
     broken = [f"{keys[0]}: {message}" for keys, message in broken_relations(config, ranks) if WORLD in keys]
     if broken:
         raise UserError("\n".join(f"island {config.island.id}: {line}" for line in broken))
+
+
+def broken_tables(config: RunConfig) -> Iterator[Broken]:
+    """Yield each rule that an entry of an array of tables violates. The keys name the entry."""
+    yield from _present_beyond_the_shards(config)
+    yield from _options_without_input(config)
+    yield from _unusable_shares(config)
+    yield from _twice("data.sources", "path", config.data.paths, _place)
+    if config.data.sources and not any(source.weight for source in config.data.sources):
+        yield (
+            ("data.sources[0].weight",),
+            "is 0, and no other source has a weight; give at least one a weight above 0",
+        )
+    yield from _twice("islands", "name", [table.name for table in config.islands])
+    yield from _broken_mirrors(config)
+
+
+def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
+    key = "hub.mirrors"
+    entries = config.hub.mirrors
+    valid = []
+    for i, entry in enumerate(entries):
+        try:
+            mirror.check_settings(entry.remote, entry.bwlimit, entry.rsh)
+            valid.append(entry.remote)
+        except mirror.UsageError as error:
+            valid.append("")  # it may hold a key, which no message quotes
+            yield (f"{key}[{i}].remote",), str(error)
+    ids = config.table_ids
+    taken = []
+    for i, island in enumerate(entry.island for entry in entries):
+        if island is not None and (island in taken or island < 0 or (ids and island not in ids)):
+            yield (f"{key}[{i}].island",), f"({island}) must be the id of an island that has no other mirror"
+        taken.append(island)
+    # Two mirrors of one folder would delete each other's files.
+    yield from _twice(key, "remote", valid, lambda remote: remote.rstrip("/"))
+    yield from _twice(key, "dir", [entry.dir for entry in entries], _place)
+
+
+def _options_without_input(config: RunConfig) -> Iterator[Broken]:
+    # A run folder's config.toml spells out the defaults that its run began with.
+    defaults = {"text_key": ("text",), "format": (None, "auto"), "bos": ("auto", "always")}
+    for i, source in enumerate(config.data.sources):
+        for name, accepted in defaults.items():
+            if not source.prepare_from and getattr(source, name) not in accepted:
+                yield (
+                    (f"data.sources[{i}].{name}",),
+                    "applies only to prepare_from; set that, or remove this key",
+                )
+
+
+def _unusable_shares(config: RunConfig) -> Iterator[Broken]:
+    for i, source in enumerate(config.data.sources):
+        obstacles = {
+            "excludes present, since the share selects the shards; remove that": source.present,
+            "excludes prepare_from; remove that, and run `data prepare` with --share": source.prepare_from,
+            'needs data.assignment = "elastic"; set that': config.data.assignment != "elastic",
+        }
+        for message, applies in obstacles.items():
+            if source.share and applies:
+                yield (f"data.sources[{i}].share",), message
+
+
+def _present_beyond_the_shards(config: RunConfig) -> Iterator[Broken]:
+    count = config.data.shards
+    for i, source in enumerate(config.data.sources):
+        last = max(shards(source.present), default=0)
+        if last >= count:
+            yield (
+                (f"data.sources[{i}].present", "data.shards"),
+                f"({json.dumps(source.present)}) names shard {last}, and data.shards = {count} are numbered from 0 to "
+                f"{count - 1}; name only those or raise data.shards",
+            )
+
+
+def _place(path: str) -> str:
+    """Canonicalize a path: resolve links, and map the files of a Megatron corpus to their prefix."""
+    try:
+        place = os.path.realpath(path) if path else ""
+    except (OSError, ValueError):
+        return path
+    return place.removesuffix(".bin").removesuffix(".idx")
+
+
+def _twice(
+    table: str, key: str, values: list[str], meaning: Callable[[str], str] = lambda value: value
+) -> Iterator[Broken]:
+    """Report duplicate values, compared after normalization by ``meaning``."""
+    first: dict[str, int] = {}
+    for i, value in enumerate(values):
+        if value and (before := first.get(meaning(value))) is not None:
+            other = "" if values[before] == value else f" ({_quoted(values[before])}), written differently"
+            yield (
+                (f"{table}[{i}].{key}",),
+                f"({_quoted(value)}) is already that of {table}[{before}]{other}; remove one of them "
+                f"or give it another {key}",
+            )
+        first.setdefault(meaning(value), i)
+
+
+def _quoted(value: str) -> str:
+    return json.dumps(value, ensure_ascii=False)

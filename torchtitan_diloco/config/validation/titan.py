@@ -10,8 +10,8 @@ from collections.abc import Iterator
 
 from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
-from torchtitan_diloco.config.schema.ranges import TRANSFORMERS, is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base
 from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.versions import INSTALL_05, V04, V05, needs_03, require_supported_pair

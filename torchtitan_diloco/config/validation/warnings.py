@@ -1,6 +1,7 @@
-"""Warnings and notes on a valid configuration: settings that have no effect, or not the one that a user may expect."""
+"""Warnings and notes on a valid configuration: placeholders, and settings that have no effect or an unexpected one."""
 
 import os
+import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 
@@ -9,9 +10,9 @@ from torchtitan_diloco.config.resolved import written_keys
 from torchtitan_diloco.config.schema.catalog import base_values, flavor_shape
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import get, keys
-from torchtitan_diloco.config.schema.ranges import is_dataset, is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
-from torchtitan_diloco.config.schema.titan import custom_keys
+from torchtitan_diloco.config.schema.titan_names import is_dataset, is_user_base
+from torchtitan_diloco.config.shape import custom_keys
 from torchtitan_diloco.config.validation.budget import budget_warnings
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS
 from torchtitan_diloco.config.validation.outer_step import codec_notes, merging_notes
@@ -77,6 +78,11 @@ LONG_INTERVAL = 60
 
 NOT_HELD_OUT = "so its loss is not a held-out loss"
 HOLD_OUT = "use a separate corpus, or data.held_out"
+
+_HOST = re.compile(r"(?<=//)[\w.-]+\.example\.org(?![\w.-])")
+"""RFC 2606 reserves this domain for examples."""
+_ACCOUNT = re.compile(r"^YOUR_ACCOUNT$")
+_FOLDER = re.compile(r"/YOUR/SCRATCH\b")
 
 
 def notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding]:
@@ -557,3 +563,17 @@ def _different_samples(config: RunConfig) -> list[Finding]:
             )
         ]
     return []
+
+
+def placeholder_warnings(config: RunConfig) -> Iterator[Finding]:
+    """Yield a warning for each placeholder in one island's settings. A job would notice most only after its queue."""
+    spools = [mirror.remote for mirror in config.hub.mirrors]
+    for key, values, pattern, wanted in (
+        ("lighthouse.address", [config.lighthouse.address], _HOST, "the Lighthouse's host"),
+        ("transport.urls", config.transport.urls, _HOST, "the hub's host"),
+        ("slurm.account", [config.slurm.account], _ACCOUNT, "your account at each site"),
+        ("transport.dir", [config.transport.dir], _FOLDER, "a folder at the site"),
+        ("hub.mirrors", spools, _FOLDER, "a folder at the site"),
+    ):
+        for found in filter(None, map(pattern.search, values)):
+            yield Finding(f"{key}: {found[0]} is a placeholder", f"replace it with {wanted}")

@@ -19,8 +19,8 @@ import xxhash
 from torchtitan_diloco import __version__
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.folders import island_folder
-from torchtitan_diloco.config.schema.ranges import CHAT
 from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig, ValidationConfig
+from torchtitan_diloco.config.schema.titan_names import CHAT
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.chat_template import (

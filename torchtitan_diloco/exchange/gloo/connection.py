@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from typing import Protocol
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.gloo.control_plane import PeerLinks, must_yield, overdue_island
@@ -28,7 +29,6 @@ from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
 from torchtitan_diloco.outer.history.rollback import standing, unpack
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import Pace
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 

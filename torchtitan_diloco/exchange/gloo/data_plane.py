@@ -14,7 +14,7 @@ from torchtitan_diloco.errors import drop_tracebacks
 from torchtitan_diloco.exchange.gloo.process_group import make_group_class
 from torchtitan_diloco.exchange.peer.messages import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
-from torchtitan_diloco.net.chunks import TokenBucket
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tcp_store import serve_store
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.outer.kernels import buffer_pool

@@ -33,7 +33,7 @@ from torchtitan_diloco.net.marks import (
     replica_ids,
     spell,
 )
-from torchtitan_diloco.observe.reading import is_chain_stopped
+from torchtitan_diloco.observe.chain_record import is_chain_stopped
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.history.in_effect import requests_of
 from torchtitan_diloco.outer.history.lineage import (

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import OtherRelease, Resumable, Unanswered, UserError
 from torchtitan_diloco.exchange.peer.messages import Epoch
@@ -32,7 +33,6 @@ from torchtitan_diloco.outer.history.membership import RUNNING, SavedMembership
 from torchtitan_diloco.outer.history.rollback import standing, unpack
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import Pace
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 from torchtitan_diloco.util.versions import torchft_import_failure
 

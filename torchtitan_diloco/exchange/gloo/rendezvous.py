@@ -12,8 +12,10 @@ from typing import Any
 
 import httpx
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserError, drop_tracebacks
+from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
 from torchtitan_diloco.exchange.gloo.marker import Marker
@@ -29,7 +31,6 @@ from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Decision
 from torchtitan_diloco.exchange.gloo.starter import Starter
 from torchtitan_diloco.exchange.heal import StateDownloader
-from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import (
     EndedWithoutHistory,
     Heal,
@@ -43,7 +44,7 @@ from torchtitan_diloco.outer.history.amendments import amended, differences, dif
 from torchtitan_diloco.outer.history.lineage import loses_to, several_ends
 from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, may_bootstrap
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.spec import RunDefaults, describe_differences
+from torchtitan_diloco.outer.spec import describe_differences
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import threading, time
 

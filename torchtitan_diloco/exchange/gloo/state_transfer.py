@@ -5,12 +5,12 @@ from collections.abc import Callable
 from threading import Lock
 
 from torchtitan_diloco.errors import RunRepeated
+from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.primary import presence
 from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
-from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome, Waiting
 from torchtitan_diloco.net.mark_status import islands_without_data
 from torchtitan_diloco.outer.quorum import Header

@@ -13,8 +13,8 @@ from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.membership import Peer
 from torchtitan_diloco.exchange.gloo.slot_exchange import SlotExchange
 from torchtitan_diloco.exchange.gloo.state_transfer import Handover, StateTransfer
-from torchtitan_diloco.exchange.timeouts import DrainDelay
 from torchtitan_diloco.exchange.transport import (
+    DrainDelay,
     Hello,
     Joined,
     LineageSuperseded,

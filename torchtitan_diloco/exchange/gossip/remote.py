@@ -22,7 +22,7 @@ from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, require
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox, take
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.net.chunks import TokenBucket, Unreachable
+from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http.client import (
     CHALLENGE,
@@ -40,6 +40,7 @@ from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Problem
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, Handler, InboxRoutes, key_of
 from torchtitan_diloco.net.marks import RESET_PROGRESS, read_progress
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tokens import RunKey, is_same_proof
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.store.folder import HubPaths

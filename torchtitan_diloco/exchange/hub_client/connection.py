@@ -14,8 +14,8 @@ from torchtitan_diloco.errors import (
     UserError,
     WrongToken,
 )
+from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.hub_client.http import Link
-from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError

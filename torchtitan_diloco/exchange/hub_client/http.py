@@ -11,7 +11,7 @@ import xxhash
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Unanswered, drop_tracebacks
-from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S, Chunks, TokenBucket, Unreachable
+from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S, Chunks, Unreachable
 from torchtitan_diloco.net.errors import Kind, RequestError
 from torchtitan_diloco.net.http.client import (
     CHECKSUM,
@@ -34,6 +34,7 @@ from torchtitan_diloco.net.http.hedging import LINES, Hedge
 from torchtitan_diloco.net.http.tls import client_context, distrust
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.protocol import PROTOCOL
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.outer.quorum import Member

@@ -8,9 +8,10 @@ from typing import TypeVar
 import numpy as np
 import torch
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.errors import Absent, HubUnavailable, Resumable, UserError, drop_tracebacks
+from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.hub_client.connection import Connection, notify_leave
-from torchtitan_diloco.exchange.timeouts import Deadline
 from torchtitan_diloco.exchange.transport import (
     Hello,
     LineageSuperseded,
@@ -36,7 +37,6 @@ from torchtitan_diloco.net.hub_protocol import (
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.outer.history.membership import may_bootstrap
 from torchtitan_diloco.outer.slots import Pace
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 from torchtitan_diloco.util.schema import convert

@@ -24,10 +24,11 @@ from torchtitan_diloco.exchange.transport import (
     Outcome,
     Waiting,
 )
-from torchtitan_diloco.net.chunks import TokenBucket, Unreachable
+from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord, state_key
 from torchtitan_diloco.net.hub_protocol import Admitted, Leave, PollLog, StateOffer
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.rollback import generation_of, standing

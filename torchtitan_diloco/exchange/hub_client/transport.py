@@ -17,8 +17,8 @@ from torchtitan_diloco.exchange.hub_client.http import STREAMS, HubLink, Link
 from torchtitan_diloco.exchange.hub_client.session import Session
 from torchtitan_diloco.exchange.hub_client.slots import POLL_S, Offer, SlotExchange
 from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload, Replayed, StateTransfer
-from torchtitan_diloco.exchange.timeouts import DrainDelay
 from torchtitan_diloco.exchange.transport import (
+    DrainDelay,
     Heal,
     Hello,
     Joined,
@@ -27,8 +27,9 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.net.chunks import TokenBucket, Unreachable
+from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import Pace

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from msgspec import UNSET
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import OtherDefaults
 from torchtitan_diloco.hub.core.amendment_queue import fitted, require_values
@@ -32,7 +33,6 @@ from torchtitan_diloco.outer.history.amendments import TOKENS, amended
 from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import MissingPlugin
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import time
 

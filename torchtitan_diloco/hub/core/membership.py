@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, Literal
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import HubConfig
 from torchtitan_diloco.hub.storage.island_records import IncarnationLog
 from torchtitan_diloco.net.errors import RequestError
@@ -16,7 +17,6 @@ from torchtitan_diloco.outer.history.membership import may_bootstrap
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import MAX_STRETCH, Pace
-from torchtitan_diloco.outer.spec import RunDefaults
 from torchtitan_diloco.util.runtime import time
 
 HOUR_S = 3600.0

@@ -1,24 +1,22 @@
 """The hub's copy of a run: its spec, its outer state and its slots, and their way to the disk."""
 
+import logging
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from typing import Protocol
 
 import torch
 
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.hub.core.amendment_queue import AmendmentQueue
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.recovery import apply_commit, replay_log
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
-from torchtitan_diloco.hub.storage.store import (
-    DiskPolicy,
-    Offloader,
-    Snapshot,
-    Store,
-    StoredState,
-    TensorHolder,
-)
+from torchtitan_diloco.hub.storage.store import DiskPolicy, Snapshot, Store, StoredState, report_failed_write
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord, state_key
 from torchtitan_diloco.outer.budget import highest_budget
@@ -28,20 +26,49 @@ from torchtitan_diloco.outer.history.rollback import is_undone
 from torchtitan_diloco.outer.outcome import NOT_FINITE, Cause, Receipt, Receipts
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
-from torchtitan_diloco.outer.spec import (
-    MODEL_OUTPUTS,
-    RunDefaults,
-    are_comparable,
-    identity_in,
-    identity_settings,
-)
+from torchtitan_diloco.outer.spec import MODEL_OUTPUTS, are_comparable, identity_in, identity_settings
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 from torchtitan_diloco.store.milestones import step_at
+from torchtitan_diloco.util.runtime import follow
 
 REMEMBERED = 256  # slot outcomes retained for late requests
 PAUSE_S = 5.0  # within which a joining island asks again
 OUTSTANDING = 2
 """Deltas that an island can have outstanding per fragment: a regular one, and the one that it sends as it stops."""
+logger = logging.getLogger(__name__)
+
+
+class TensorHolder(Protocol):
+    data: torch.Tensor
+
+
+class Offloader:
+    """Moves tensors that only a state transfer needs from memory to temporary files.
+
+    It replaces the tensors of holders with ``offload(tensor)`` in a thread, without keeping the holders alive.
+    """
+
+    def __init__(self, offload: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        self._offload = offload
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="offload")
+        self._started: weakref.WeakKeyDictionary[TensorHolder, Future[None]] = weakref.WeakKeyDictionary()
+
+    def start(self, holder: TensorHolder) -> None:
+        """Idempotent."""
+        if holder not in self._started:
+            moved = self._thread.submit(self._move, weakref.ref(holder))
+            self._started[holder] = follow("offload", moved, on_failure=report_failed_write)
+
+    def is_done(self, holder: TensorHolder) -> bool:
+        """Whether the attempt has ended. After a failure the tensor stays in memory."""
+        return holder in self._started and self._started[holder].done()
+
+    def _move(self, reference: Callable[[], TensorHolder | None]) -> None:
+        if (holder := reference()) is not None:
+            try:
+                holder.data = self._offload(holder.data)
+            except OSError as error:
+                logger.warning("%d bytes of a state transfer stay in memory: %s", holder.data.nbytes, error)
 
 
 class ReceiptLog:

@@ -18,8 +18,8 @@ from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.http.server import peer_of
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.dashboard import dashboard
+from torchtitan_diloco.observe.views.page import render_page
 from torchtitan_diloco.observe.views.status import METRICS_CONTENT_TYPE, metrics_of
-from torchtitan_diloco.observe.views.tables import render_page
 
 HEADERS = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 CHALLENGE = {"www-authenticate": 'Basic realm="Enter the reader token as the password"'}

@@ -1,10 +1,12 @@
-"""Checksummed JSON lines, and a reader of the hub's journal that decodes only the lines that a restart needs."""
+"""The hub's journal: its checksummed JSON lines, a reader that decodes only those it needs, and the order of its writes."""
 
+import asyncio
 import json
 import logging
 import os
 from array import array
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -106,3 +108,47 @@ class JournalIndex:
                     file.seek(self._offsets[index])
                     found.append(json.loads(file.readline()))
         return found[::-1]
+
+
+class WriteQueue:
+    """Runs small durable writes in order: immediately, or off the event loop in a thread while ``deferred`` is set.
+
+    A caller that defers must await ``flushed`` before revealing a change. After a deferred write fails, no later one runs.
+    """
+
+    def __init__(self) -> None:
+        self.deferred = False
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="hub-journal")
+        self._last: Future[None] | None = None
+
+    def submit(self, write: Callable[[], None]) -> None:
+        previous = self._last
+
+        def run() -> None:
+            if previous is not None:
+                previous.result()
+            write()
+
+        if self.deferred:
+            self._last = self._thread.submit(run)
+        else:
+            run()
+
+    @property
+    def is_busy(self) -> bool:
+        return self._last is not None and not self._last.done()
+
+    def wait(self) -> None:
+        """Block until the submitted writes are durable. Raises the error of a failed one."""
+        if self._last is not None:
+            self._last.result()
+
+    async def flushed(self) -> None:
+        """Like ``wait``, for the event loop."""
+        if self._last is None or self._last.done():
+            self.wait()
+        else:
+            await asyncio.shield(asyncio.wrap_future(self._last))
+
+    def close(self) -> None:
+        self._thread.shutdown()

@@ -24,15 +24,13 @@ import secrets
 import shutil
 import threading
 import time
-import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 import torch
@@ -40,8 +38,8 @@ import xxhash
 
 from torchtitan_diloco.errors import OtherRelease, Resumable, UserError, unwritable
 from torchtitan_diloco.hub.remote_tensor import digest_of
-from torchtitan_diloco.hub.storage.island_records import IncarnationLog, WriteQueue
-from torchtitan_diloco.hub.storage.journal import JournalIndex, checked, with_checksum
+from torchtitan_diloco.hub.storage.island_records import IncarnationLog
+from torchtitan_diloco.hub.storage.journal import JournalIndex, WriteQueue, checked, with_checksum
 from torchtitan_diloco.hub.storage.tensor_files import RESIDUAL, HubMilestones, TensorFiles, fragment_of
 from torchtitan_diloco.net.hub_commands import AmendmentEntry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
@@ -54,7 +52,7 @@ from torchtitan_diloco.store.hub_state import FORMAT, NewerFormat, current_manif
 from torchtitan_diloco.store.milestones import Milestone, link_or_copy, list_milestones, set_aside_after
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.util.files import sync, write_whole
-from torchtitan_diloco.util.runtime import follow, report_only, start_thread
+from torchtitan_diloco.util.runtime import report_only, start_thread
 
 logger = logging.getLogger(__name__)
 
@@ -553,36 +551,3 @@ def report_failed_write(error: BaseException) -> None:
         logger.warning("%s", error)
     else:
         report_only(error)
-
-
-class TensorHolder(Protocol):
-    data: torch.Tensor
-
-
-class Offloader:
-    """Moves tensors that only a state transfer needs from memory to temporary files.
-
-    It replaces the tensors of holders with ``offload(tensor)`` in a thread, without keeping the holders alive.
-    """
-
-    def __init__(self, offload: Callable[[torch.Tensor], torch.Tensor]) -> None:
-        self._offload = offload
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="offload")
-        self._started: weakref.WeakKeyDictionary[TensorHolder, Future[None]] = weakref.WeakKeyDictionary()
-
-    def start(self, holder: TensorHolder) -> None:
-        """Idempotent."""
-        if holder not in self._started:
-            moved = self._thread.submit(self._move, weakref.ref(holder))
-            self._started[holder] = follow("offload", moved, on_failure=report_failed_write)
-
-    def is_done(self, holder: TensorHolder) -> bool:
-        """Whether the attempt has ended. After a failure the tensor stays in memory."""
-        return holder in self._started and self._started[holder].done()
-
-    def _move(self, reference: Callable[[], TensorHolder | None]) -> None:
-        if (holder := reference()) is not None:
-            try:
-                holder.data = self._offload(holder.data)
-            except OSError as error:
-                logger.warning("%d bytes of a state transfer stay in memory: %s", holder.data.nbytes, error)

@@ -19,10 +19,10 @@ from starlette.types import ASGIApp
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.protocol import PROTOCOL
-from torchtitan_diloco.outer.spec import RunDefaults
 
 logger = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
-from torchtitan_diloco.observe.figures import TokenCounts, mixture_loss
+from torchtitan_diloco.observe.scores import mixture_loss
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.model import (
     ACTIVE,
@@ -26,6 +26,7 @@ from torchtitan_diloco.observe.summary.model import (
     Totals,
 )
 from torchtitan_diloco.observe.summary.timing import DelayMeter, NodeMeter, StallMeter
+from torchtitan_diloco.observe.token_counts import TokenCounts
 from torchtitan_diloco.outer.history.amendments import SYNC_EVERY
 from torchtitan_diloco.store.events import ALL_REJECTED, MILESTONE_COMMAND, NOT_JOINED, describe_wait
 

@@ -23,8 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import TokenCounts, total_counts
-from torchtitan_diloco.observe.reading import is_chain_stopped, read_chain
+from torchtitan_diloco.observe.chain_record import is_chain_stopped, read_chain
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder, outage_cause
 from torchtitan_diloco.observe.summary.island_log import IslandLog
 from torchtitan_diloco.observe.summary.model import (
@@ -40,6 +39,7 @@ from torchtitan_diloco.observe.summary.model import (
     Timeline,
     Totals,
 )
+from torchtitan_diloco.observe.token_counts import TokenCounts, total_counts
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.amendment_requests import unsent_scale
 from torchtitan_diloco.store.events import ALL_REJECTED

@@ -16,7 +16,8 @@ import xxhash
 from msgspec.structs import replace
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.observe.reading import ChainRecord, complete_length, is_chain_stopped, read_chain
+from torchtitan_diloco.observe.chain_record import ChainRecord, is_chain_stopped, read_chain
+from torchtitan_diloco.observe.reading import complete_length
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport
 from torchtitan_diloco.observe.summary.records import decode

@@ -10,8 +10,8 @@ from typing import Annotated, Generic, TypeVar
 from msgspec import Meta, Struct, field
 
 from torchtitan_diloco.config.schema.monitoring import QUEUE_S, STARTUP_S, AlertsConfig
-from torchtitan_diloco.observe.figures import TokenCounts
 from torchtitan_diloco.observe.summary.watch import Watch
+from torchtitan_diloco.observe.token_counts import TokenCounts
 from torchtitan_diloco.store.migrations import records as migrations
 from torchtitan_diloco.util.durations import usual_s
 

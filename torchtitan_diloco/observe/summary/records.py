@@ -7,7 +7,7 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
-from torchtitan_diloco.observe.figures import TokenCounts
+from torchtitan_diloco.observe.token_counts import TokenCounts
 from torchtitan_diloco.store.migrations import records as migrations
 
 

@@ -9,26 +9,20 @@ from torchtitan_diloco.observe.views.completion import node_table
 from torchtitan_diloco.observe.views.curves import Point, Progress, hub_zero, spikes
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.losses import held_out_source_table, lacks_final_validation
-from torchtitan_diloco.observe.views.states import faults_of, state_of
-from torchtitan_diloco.observe.views.status import run_status, warnings_of
-from torchtitan_diloco.observe.views.tables import (
-    Column,
+from torchtitan_diloco.observe.views.page import (
     Json,
     Mark,
-    Row,
-    Table,
     axis,
     chart,
-    count,
     line_trace,
-    loss,
     page_content,
-    percent,
     stems,
     table_panel,
     time_axis,
-    to_csv,
 )
+from torchtitan_diloco.observe.views.states import faults_of, state_of
+from torchtitan_diloco.observe.views.status import run_status, warnings_of
+from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, percent, to_csv
 from torchtitan_diloco.observe.views.tokens import accounts_of, run_account, token_fields
 from torchtitan_diloco.util.units import duration, size
 

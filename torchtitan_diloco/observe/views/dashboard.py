@@ -11,17 +11,7 @@ from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample,
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.completion import node_table
 from torchtitan_diloco.observe.views.curves import describe_held_out, hub_zero, spans_of, spikes, start_times
-from torchtitan_diloco.observe.views.states import faults_of, state_of
-from torchtitan_diloco.observe.views.status import (
-    headline,
-    island_notes,
-    remarks,
-    run_status,
-    status_table,
-    timeline_of,
-    token_table,
-)
-from torchtitan_diloco.observe.views.tables import (
+from torchtitan_diloco.observe.views.page import (
     BREAK,
     Json,
     Mark,
@@ -34,6 +24,16 @@ from torchtitan_diloco.observe.views.tables import (
     table_panel,
     time_axis,
     trace_fields,
+)
+from torchtitan_diloco.observe.views.states import faults_of, state_of
+from torchtitan_diloco.observe.views.status import (
+    headline,
+    island_notes,
+    remarks,
+    run_status,
+    status_table,
+    timeline_of,
+    token_table,
 )
 from torchtitan_diloco.util.units import duration
 

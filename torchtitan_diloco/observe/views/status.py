@@ -9,9 +9,9 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from torchtitan_diloco.observe.figures import CAUSES
 from torchtitan_diloco.observe.summary.builder import outage_cause
 from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, STATES, IslandReport, Run, Timeline
+from torchtitan_diloco.observe.token_counts import CAUSES
 from torchtitan_diloco.observe.views import completion, losses, tokens
 from torchtitan_diloco.observe.views.alerts import KINDS, Alert, alerts_of, find_alerts
 from torchtitan_diloco.observe.views.states import (

@@ -8,8 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.observe.figures import CAUSES, TokenCounts, total_counts
 from torchtitan_diloco.observe.summary.model import LOSS_WINDOW, RECENT, Merge, Run, Summary
+from torchtitan_diloco.observe.token_counts import CAUSES, TokenCounts, total_counts
 from torchtitan_diloco.observe.views.tables import Column, count
 from torchtitan_diloco.outer.quorum import LEAST_WEIGHT_RATIO, low_weight_warning
 from torchtitan_diloco.store.events import NO_DATA

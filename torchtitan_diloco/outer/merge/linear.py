@@ -3,22 +3,18 @@
 Both rules give a weighted sum of the deltas, so no delta is ever decoded as a whole. RDA first reads the encodings twice, for
 the norms that determine its shares. The bits of the result depend neither on the thread count nor on whether the kernels
 are compiled.
-
-``ConsensusSums`` measures how well the merged deltas agree.
 """
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import combinations
-from typing import NamedTuple
 
 import torch
 
 from torchtitan_diloco.outer.codec import Plan
 from torchtitan_diloco.outer.kernels.tiles import spread
-from torchtitan_diloco.outer.merge.rules import NOISE, dot
+from torchtitan_diloco.outer.merge.rules import NOISE
 
 LARGEST = torch.finfo(torch.float32).max
 
@@ -112,44 +108,3 @@ def _norms(sums: Sequence[Sum]) -> list[float]:
 def _without_zero_shares(mean: Sum) -> Sum:
     kept = [k for k, share in enumerate(mean.shares) if share > 0]
     return replace(mean, payloads=[mean.payloads[k] for k in kept], shares=[mean.shares[k] for k in kept])
-
-
-class ConsensusSums(NamedTuple):
-    """Metrics of the deltas' agreement, kept as sums over tensors so that several owners can contribute."""
-
-    distance_sq: float = 0.0  # mean over the pairs of islands
-    cosine: float = 0.0  # weighted by tensor size
-    cosine_weight: float = 0.0
-    merged_norm_sq: float = 0.0
-    mean_norm_sq: float = 0.0
-
-    @classmethod
-    def measure(
-        cls, deltas: Sequence[torch.Tensor], weights: Sequence[float], merged: torch.Tensor
-    ) -> "ConsensusSums":
-        """Measure one tensor. Pairs that include a zero delta have no cosine."""
-        squares = [dot(delta, delta) for delta in deltas]
-        pairs = [
-            (squares[i], squares[j], dot(deltas[i], deltas[j]))
-            for i, j in combinations(range(len(deltas)), 2)
-        ]
-        cosines = [ab / math.sqrt(aa * bb) for aa, bb, ab in pairs if aa and bb]
-        return cls(
-            sum(max(aa + bb - 2 * ab, 0.0) for aa, bb, ab in pairs) / max(1, len(pairs)),
-            merged.numel() * sum(cosines),
-            merged.numel() * len(cosines),
-            dot(merged, merged),
-            sum(weight * math.sqrt(square) for weight, square in zip(weights, squares, strict=True)) ** 2,
-        )
-
-    def plus(self, other: Sequence[float]) -> "ConsensusSums":
-        return ConsensusSums(*(a + b for a, b in zip(self, other, strict=True)))
-
-    def metrics(self) -> dict[str, float | None]:
-        """Return the fields of a ``consensus`` event; undefined values are None."""
-        values = {
-            "l2": math.sqrt(self.distance_sq),
-            "cosine": self.cosine / (self.cosine_weight or math.nan),
-            "norm_ratio": math.sqrt(self.merged_norm_sq / (self.mean_norm_sq or math.nan)),
-        }
-        return {name: value if math.isfinite(value) else None for name, value in values.items()}

@@ -18,7 +18,8 @@ from torchtitan_diloco.outer.buffers import split_at
 from torchtitan_diloco.outer.codec import Codec, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.merge.linear import ConsensusSums, Destination, Sum, encode_sums
+from torchtitan_diloco.outer.merge.linear import Destination, Sum, encode_sums
+from torchtitan_diloco.outer.merge.rules import ConsensusSums
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, mean, weights_of
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes

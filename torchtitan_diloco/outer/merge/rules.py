@@ -1,13 +1,15 @@
 """Merge rules: pure, device-agnostic functions from the islands' deltas of one tensor to one delta.
 
 A rule receives float32 tensors of at most two dimensions and positive weights that sum to 1. It must not modify its inputs.
-``registry.merge_tensor`` handles zero weights and stacked experts.
+``registry.merge_tensor`` handles zero weights and stacked experts. ``ConsensusSums`` measures how well the deltas agree.
 """
 
 import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import combinations
+from typing import NamedTuple
 
 import torch
 
@@ -179,3 +181,44 @@ def fisher(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: Me
     for delta, estimate, weight in zip(deltas, context.fisher, weights, strict=True):
         total.addcmul_(delta, (estimate / scale).add_(FISHER_FLOOR), value=weight)
     return total.div_(information.div_(scale).add_(FISHER_FLOOR))
+
+
+class ConsensusSums(NamedTuple):
+    """Metrics of the deltas' agreement, kept as sums over tensors so that several owners can contribute."""
+
+    distance_sq: float = 0.0  # mean over the pairs of islands
+    cosine: float = 0.0  # weighted by tensor size
+    cosine_weight: float = 0.0
+    merged_norm_sq: float = 0.0
+    mean_norm_sq: float = 0.0
+
+    @classmethod
+    def measure(
+        cls, deltas: Sequence[torch.Tensor], weights: Sequence[float], merged: torch.Tensor
+    ) -> "ConsensusSums":
+        """Measure one tensor. Pairs that include a zero delta have no cosine."""
+        squares = [dot(delta, delta) for delta in deltas]
+        pairs = [
+            (squares[i], squares[j], dot(deltas[i], deltas[j]))
+            for i, j in combinations(range(len(deltas)), 2)
+        ]
+        cosines = [ab / math.sqrt(aa * bb) for aa, bb, ab in pairs if aa and bb]
+        return cls(
+            sum(max(aa + bb - 2 * ab, 0.0) for aa, bb, ab in pairs) / max(1, len(pairs)),
+            merged.numel() * sum(cosines),
+            merged.numel() * len(cosines),
+            dot(merged, merged),
+            sum(weight * math.sqrt(square) for weight, square in zip(weights, squares, strict=True)) ** 2,
+        )
+
+    def plus(self, other: Sequence[float]) -> "ConsensusSums":
+        return ConsensusSums(*(a + b for a, b in zip(self, other, strict=True)))
+
+    def metrics(self) -> dict[str, float | None]:
+        """Return the fields of a ``consensus`` event; undefined values are None."""
+        values = {
+            "l2": math.sqrt(self.distance_sq),
+            "cosine": self.cosine / (self.cosine_weight or math.nan),
+            "norm_ratio": math.sqrt(self.merged_norm_sq / (self.mean_norm_sq or math.nan)),
+        }
+        return {name: value if math.isfinite(value) else None for name, value in values.items()}

@@ -27,17 +27,10 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles, pool_of
 from torchtitan_diloco.outer.merge.cost import is_serial, memory_limit, working_bytes
-from torchtitan_diloco.outer.merge.linear import (
-    ConsensusSums,
-    Destination,
-    Sum,
-    decode_sums,
-    encode_sums,
-    radial,
-)
+from torchtitan_diloco.outer.merge.linear import Destination, Sum, decode_sums, encode_sums, radial
 from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment, group_tensors
 from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, merge_tensor
-from torchtitan_diloco.outer.merge.rules import MergeContext, rda
+from torchtitan_diloco.outer.merge.rules import ConsensusSums, MergeContext, rda
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, weights_of
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes

@@ -8,7 +8,7 @@ import torch
 from torchtitan_diloco.outer.codec import Plan, SlicedPlan
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import LazyTiles, regrouped
-from torchtitan_diloco.outer.merge.linear import ConsensusSums
+from torchtitan_diloco.outer.merge.rules import ConsensusSums
 from torchtitan_diloco.outer.optim.schedule import HeaviestDelta
 from torchtitan_diloco.outer.quorum import Weight, weights
 

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from torchtitan_diloco.observe.figures import CAUSES, Cause, TokenCounts
+from torchtitan_diloco.observe.token_counts import CAUSES, Cause, TokenCounts
 from torchtitan_diloco.outer.history.lineage import MARK, has_ancestor, is_proven_ancestor
 from torchtitan_diloco.outer.history.rollback import since
 from torchtitan_diloco.outer.outcome import Receipts

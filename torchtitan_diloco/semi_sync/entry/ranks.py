@@ -16,7 +16,7 @@ from dataclasses import asdict
 from torchtitan_diloco.errors import Resumable, RunRepeated, UserError
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.island.data_path import gathered
-from torchtitan_diloco.semi_sync.counters import log_loaded_step, log_skipped_steps
+from torchtitan_diloco.semi_sync.base import Setup, log_skipped_steps
 from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
 from torchtitan_diloco.semi_sync.entry.histories import Saved
 from torchtitan_diloco.semi_sync.entry.plan import (
@@ -255,3 +255,22 @@ class Entry:
         target = self._calls.ask(lambda gateway: gateway.step_to_keep_up(step, step_s))
         log_skipped_steps(self._loop.setup, step, target, "it joined while the other islands were training")
         return target
+
+
+def log_loaded_step(setup: Setup, step: int, run_step: int, new_member: bool) -> None:
+    """Explain on the gateway why the island continues from the run's step instead of its own."""
+    if setup.group.is_gateway and step == 0 < run_step:
+        logger.warning(
+            "run %s is at step %d: this island has no checkpoint, so it loads the run's state and continues from "
+            "there; a new run needs another job.name",
+            setup.run_id,
+            run_step,
+        )
+    elif setup.group.is_gateway and new_member and step != run_step:
+        logger.warning(
+            "the run is at step %d: this island continues from there, not from step %d of its checkpoint",
+            run_step,
+            step,
+        )
+    else:
+        log_skipped_steps(setup, step, run_step, "it fell behind and loaded the run's current state")

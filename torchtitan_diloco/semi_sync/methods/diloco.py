@@ -10,8 +10,7 @@ from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.kernels.tiles import whole
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
-from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.counters import log_skipped_steps
+from torchtitan_diloco.semi_sync.base import Setup, log_skipped_steps, register_semi_sync
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop

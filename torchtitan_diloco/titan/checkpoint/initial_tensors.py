@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.schema.titan import FAMILIES
+from torchtitan_diloco.config.shape import FAMILIES
 from torchtitan_diloco.errors import Absent, Finding, UserError, os_reason
 from torchtitan_diloco.store.branch_point import SETTING
 from torchtitan_diloco.store.folder import MILESTONES, step_folders, step_of

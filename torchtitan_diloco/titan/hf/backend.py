@@ -24,8 +24,8 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightRenaming
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.schema.ranges import TRANSFORMERS
 from torchtitan_diloco.config.schema.titan import FLEX_HEAD_DIM
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS
 from torchtitan_diloco.titan.api import ModelSpec
 from torchtitan_diloco.titan.cpu import accelerator_present
 from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values, loaded_config

@@ -10,7 +10,7 @@ from typing import Any
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.run import ModelConfig
-from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.branch_point import SETTING
 from torchtitan_diloco.titan.checkpoint.initial_tensors import config_fields

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import torch
 from torchtitan.tools import utils
 
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig, TrainingConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.titan import cpu

@@ -10,7 +10,7 @@ from torchtitan.models.common.moe import MoE
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
-from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.util.versions import V04
 
 if V04:

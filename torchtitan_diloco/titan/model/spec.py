@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import Any
 
 from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape
-from torchtitan_diloco.config.schema.ranges import TRANSFORMERS, is_user_base, text_models
 from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
-from torchtitan_diloco.config.schema.titan import configured_shape, custom_keys
+from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base, text_models
+from torchtitan_diloco.config.shape import configured_shape, custom_keys
 from torchtitan_diloco.config.validation.titan import removed_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan import hf

@@ -19,8 +19,8 @@ from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLo
 from torchtitan.tools.profiler import Profiler
 
 from torchtitan_diloco.config.schema import run
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file, chat_files, open_conversations
 from torchtitan_diloco.island.muon import Muon, split_group
 from torchtitan_diloco.titan.generate_catalog import values_of

@@ -17,8 +17,8 @@ from torchtitan.distributed import activation_remat, context_parallel
 from torchtitan.models.common.decoder import Decoder
 
 from torchtitan_diloco.config.schema.fields import keys, sections
-from torchtitan_diloco.config.schema.ranges import text_models
 from torchtitan_diloco.config.schema.run import ParallelismConfig
+from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, is_own, validator_values
 from torchtitan_diloco.titan.v04 import differences

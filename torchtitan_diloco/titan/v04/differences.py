@@ -14,7 +14,7 @@ from torchtitan.observability import metrics, profiler, structured_logger
 
 from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
 from torchtitan_diloco.config.schema import run
-from torchtitan_diloco.config.schema.ranges import text_models
+from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.versions import V05
 

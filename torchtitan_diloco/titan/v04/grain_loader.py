@@ -15,8 +15,8 @@ from torchtitan.components.data.packing import ConcatThenSplitPackingConfig, Fir
 from torchtitan.components.data.text_datasets import DATASETS, ChatProcessor
 from torchtitan.components.loss import IGNORE_INDEX
 
-from torchtitan_diloco.config.schema.ranges import TEST_SET
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import TEST_SET
 from torchtitan_diloco.data.reading.chat import ChatFile, open_conversations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.loaders.partition import Reader, part_of

@@ -27,8 +27,8 @@ from torchtitan.models.common.rope import RoPE
 from torchtitan.models.deepseek_v4.moe import DeepSeekV4Router
 
 from torchtitan_diloco.config.schema import run
-from torchtitan_diloco.config.schema.ranges import TEXT_MODELS
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.island.tensors import modules_of_type

@@ -13,7 +13,7 @@ from torchtitan.observability.profiler import Profiler
 from torchtitan.tools.garbage_collector import GarbageCollector
 
 from torchtitan_diloco.config.schema import run
-from torchtitan_diloco.config.schema.ranges import is_user_base
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.optimizers import GroupedOptimizers, container_options

@@ -24,16 +24,16 @@ from torchtitan_diloco.config.parsing.expansion import (
 )
 from torchtitan_diloco.config.parsing.reader import for_island, island_configs
 from torchtitan_diloco.config.resolved import Resolved
-from torchtitan_diloco.config.schema.ranges import is_user_base
+from torchtitan_diloco.config.run_defaults import DefaultsSource
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import FLEX_HEAD_DIM
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError
 from torchtitan_diloco.config.validation.outer_step import merging_warnings
-from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
 from torchtitan_diloco.config.validation.rules import require_ranks
 from torchtitan_diloco.config.validation.timeouts import is_queued
 from torchtitan_diloco.config.validation.titan import require_supported
-from torchtitan_diloco.config.validation.warnings import setting_notes
+from torchtitan_diloco.config.validation.warnings import placeholder_warnings, setting_notes
 from torchtitan_diloco.data.reading.checks import (
     corpus_problems,
     document_warnings,
@@ -54,7 +54,6 @@ from torchtitan_diloco.net.reachability import (
 )
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.observe.milestone_command import SETTING, runs_at_island
-from torchtitan_diloco.outer.spec import DefaultsSource
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.restarts import min_nodes_problem
 from torchtitan_diloco.slurm.sites.profiles import Profile, site_names
@@ -74,8 +73,9 @@ from torchtitan_diloco.workflows.check.model import (
     is_worth_importing,
     shape_problems,
 )
+from torchtitan_diloco.workflows.check.preflight.gloo import require_free_port
 from torchtitan_diloco.workflows.check.preflight.paths import place_probes
-from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look, require_free_port
+from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
 from torchtitan_diloco.workflows.check.warm_start import warm_start_findings
 from torchtitan_diloco.workflows.plan.length import estimated_clock_warnings
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape, parameter_count

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from torchtitan_diloco.config.load import Resolved, load_again
 from torchtitan_diloco.config.parsing.reader import island_configs
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
+from torchtitan_diloco.config.validation.warnings import placeholder_warnings
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
 
 
 def can_ask(config: RunConfig) -> bool:

@@ -10,9 +10,9 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from torchtitan_diloco.config.schema.catalog import flavor_shape, own_tokenizer
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan import Shape, configured_shape
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.shape import Shape, configured_shape
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.param_groups import group_findings
 from torchtitan_diloco.errors import Finding, UserError

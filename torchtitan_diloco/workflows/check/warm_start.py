@@ -16,9 +16,9 @@ from typing import Any
 from torchtitan_diloco.config.hf_config import chosen_rope, fields_of
 from torchtitan_diloco.config.schema.catalog import own_tokenizer
 from torchtitan_diloco.config.schema.fields import as_data
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import Finding, UserError

@@ -17,8 +17,8 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island import parameters
-from torchtitan_diloco.net.hub_commands import ask_lighthouse
+from torchtitan_diloco.island.frozen import WITHOUT_FROZEN
+from torchtitan_diloco.net.mark_status import ask_lighthouse
 from torchtitan_diloco.observe.reading import latest_event, read_state
 from torchtitan_diloco.observe.summary.folder import load_hub_state
 from torchtitan_diloco.outer.digest import Checksum
@@ -311,7 +311,7 @@ def _hub_milestones(run: Path, config: RunConfig) -> list[Checkpoint]:
 def _of_milestone(island: int | None, milestone: Milestone) -> Checkpoint:
     outer = _outer(milestone.path)
     if milestone.hub and FROZEN in milestone.hub["spec"]["settings"]:
-        outer[parameters.WITHOUT_FROZEN] = True
+        outer[WITHOUT_FROZEN] = True
     return Checkpoint(island, milestone.step, milestone.path, milestone.files, outer, milestone)
 
 

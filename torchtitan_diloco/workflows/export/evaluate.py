@@ -21,7 +21,7 @@ from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import Score, mixture_score
+from torchtitan_diloco.observe.scores import Score, mixture_score
 from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.branch_point import BranchPoint, Stored

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.config.tokenizer import read_config
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, open_tokenizer
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES, declared_tokens

@@ -16,9 +16,9 @@ from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.resolved import describe_changes
 from torchtitan_diloco.config.schema.catalog import own_tokenizer
 from torchtitan_diloco.config.schema.diloco import DataConfig
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
-from torchtitan_diloco.config.schema.titan import SHAPE_KEYS, Shape
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.shape import SHAPE_KEYS, Shape
 from torchtitan_diloco.config.stored_defaults import trained_config
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
@@ -26,7 +26,8 @@ from torchtitan_diloco.data.reading.branches import longest_sequence
 from torchtitan_diloco.data.reading.framing import trains_with_bos
 from torchtitan_diloco.data.tokens.listing import only_token_files
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.parameters import WITHOUT_FROZEN, canonical_tensors, freeze
+from torchtitan_diloco.island.frozen import WITHOUT_FROZEN, freeze
+from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
 from torchtitan_diloco.outer.merge.registry import BUFFERS

@@ -9,7 +9,7 @@ from torchtitan_diloco.outer.registry import MERGE, OUTER, SHIPPED, WIRE_SETTING
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.util.units import duration, size
 from torchtitan_diloco.workflows.plan import length, resources
-from torchtitan_diloco.workflows.plan.length import overwritten_share, shortest_job_s, throughput
+from torchtitan_diloco.workflows.plan.length import overwritten_share, throughput
 from torchtitan_diloco.workflows.plan.links import merge_rules, traffic
 from torchtitan_diloco.workflows.plan.merging import merge_cost, merge_warnings
 from torchtitan_diloco.workflows.plan.model_size import known_shape
@@ -29,6 +29,7 @@ from torchtitan_diloco.workflows.plan.timing import (
     predict,
     rejoin_s,
     saves,
+    shortest_job_s,
     upload_rate,
 )
 

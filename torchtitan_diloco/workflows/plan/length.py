@@ -1,4 +1,4 @@
-"""The length of a run, which follows from its throughput if it has a token budget, and the least length of its jobs."""
+"""The length of a run, which follows from its throughput if it has a token budget."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -10,12 +10,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.views.completion import minor_clock
 from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import Island, Scenario, build_scenario
-from torchtitan_diloco.workflows.plan.timing import Timing, load_s, rejoin_s, saves
-
-START_UP_S = 300.0
-"""Assumed time of the prolog, preflight, the imports and compiling."""
-LEAST_INTERVALS = 2
-"""A job joins in the middle of a sync interval, so only the second one is merged for certain."""
+from torchtitan_diloco.workflows.plan.timing import Timing
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,20 +78,3 @@ def estimated_clock_warnings(config: RunConfig, file: Path | None) -> list[str]:
         with suppress(UserError):  # a site's profile or speed is unknown
             return list(clock_warnings(build_scenario(config, [parse_link("1Gbit")], near=file)))
     return []
-
-
-def shortest_job_s(scenario: Scenario, island: Island, timing: Timing) -> float:
-    """Return the walltime of a job that trains for half of its time, and for at least two sync intervals.
-
-    The rest goes to the start-up, loading the checkpoint, the rejoin, and the margin for saving. A shorter job is not
-    worth its start, so Slurm gets this as ``--time-min``.
-    """
-    walltime = island.config.walltime
-    save_s = saves(scenario, island).nbytes / scenario.save_rate
-    margin_s = 2 * save_s + walltime.slack_s if walltime.margin_s is None else walltime.margin_s
-    overhead_s = START_UP_S + load_s(scenario, island) + max(margin_s, island.job.site.signal_margin_s)
-    if scenario.config.semi_sync.traits.standalone:
-        return 2 * overhead_s
-    overhead_s += rejoin_s(scenario, island, timing)
-    interval_s = max(timing.interval_s, timing.sync_period_s)
-    return overhead_s + max(overhead_s, LEAST_INTERVALS * interval_s)

@@ -5,9 +5,9 @@ from functools import lru_cache
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.catalog import flavor_shape
-from torchtitan_diloco.config.schema.ranges import is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan import Shape, configured_shape
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.shape import Shape, configured_shape
 
 
 def parameter_count(config: RunConfig) -> int:

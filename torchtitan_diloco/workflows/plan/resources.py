@@ -4,7 +4,7 @@ import math
 import re
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan import Shape
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.config.state_size import (
     FLOAT32,
     checkpoint_size,

@@ -1,4 +1,4 @@
-"""Predict the steady state of a run without failures, including the time that checkpoints take from training.
+"""Predict the steady state of a run without failures, the time that checkpoints take from it, and the shortest useful job.
 
 docs/reference/large-models.md#the-time-model-of-plan has each method's time per sync interval. Over a hub, the download
 follows the upload. Each rank also copies its shard to host memory and back once per interval.
@@ -59,6 +59,11 @@ BLOCKED_SHARE = 0.01
 """A recommended interval loses at most this share of the time to the saves that block training."""
 LONGEST_PERIOD_S = 3600
 """A recommended interval lasts at most this long, because a crash can lose all work since the last checkpoint."""
+
+START_UP_S = 300.0
+"""Assumed time of the prolog, preflight, the imports and compiling."""
+LEAST_INTERVALS = 2
+"""A job joins in the middle of a sync interval, so only the second one is merged for certain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -437,3 +442,20 @@ def ample_interval(scenario: Scenario) -> int:
         steps = max(steps, island.config.checkpoint.interval * needed_s / period_s)
     every = scenario.config.semi_sync.sync_every
     return math.ceil(steps / every) * every
+
+
+def shortest_job_s(scenario: Scenario, island: Island, timing: Timing) -> float:
+    """Return the walltime of a job that trains for half of its time, and for at least two sync intervals.
+
+    The rest goes to the start-up, loading the checkpoint, the rejoin, and the margin for saving. A shorter job is not
+    worth its start, so Slurm gets this as ``--time-min``.
+    """
+    walltime = island.config.walltime
+    save_s = saves(scenario, island).nbytes / scenario.save_rate
+    margin_s = 2 * save_s + walltime.slack_s if walltime.margin_s is None else walltime.margin_s
+    overhead_s = START_UP_S + load_s(scenario, island) + max(margin_s, island.job.site.signal_margin_s)
+    if scenario.config.semi_sync.traits.standalone:
+        return 2 * overhead_s
+    overhead_s += rejoin_s(scenario, island, timing)
+    interval_s = max(timing.interval_s, timing.sync_period_s)
+    return overhead_s + max(overhead_s, LEAST_INTERVALS * interval_s)

@@ -10,10 +10,9 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.accelerator import NO_DEVICES
-from torchtitan_diloco.store.events import INCARNATION, TOGETHER
+from torchtitan_diloco.store.events import INCARNATION, RUN_ID, TOGETHER
 from torchtitan_diloco.util.process import LAUNCHER_PID
 
-RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 TORCHRUN = "torchtitan_diloco.workflows.run.torchrun"
 BACKEND = "loopback"
 """The rendezvous backend that the module ``TORCHRUN`` adds."""

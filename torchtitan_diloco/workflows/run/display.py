@@ -1,9 +1,10 @@
-"""Progress display of a local run: a live table on a terminal, plain lines elsewhere, and a final summary."""
+"""Report on a local run: a live table on a terminal, plain lines elsewhere, its alerts, and a final summary."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from queue import SimpleQueue
 
 from rich import box
 from rich.console import Console, Group
@@ -11,14 +12,17 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import describe_held_out_loss
+from torchtitan_diloco.net.alerts import AlertPush
 from torchtitan_diloco.observe.reading import Agreement, anchors
+from torchtitan_diloco.observe.scores import describe_held_out_loss
 from torchtitan_diloco.observe.summary.folder import IslandLog, RunFolder, read_folders
 from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.alerts import Alert, alert_line, find_alerts
-from torchtitan_diloco.observe.views.states import running
+from torchtitan_diloco.observe.views.states import is_finished, running
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_lines
+from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.workflows.run.supervisor import Island, Phase
 
 LIVE_EVERY_S = 0.5
@@ -36,6 +40,10 @@ _STYLE = {
     Phase.FAILED: "bold red",
     Phase.FATAL: "bold red",
 }
+
+ALERT_CHECK_S = 2.0
+ALERT_START_S = 300.0
+"""The longest that alerts wait for all islands to start. Until then, the folder may show an earlier `run`'s events."""
 
 
 class View:
@@ -277,3 +285,58 @@ def say(console: Console, message: str, *, style: str | None = None) -> None:
 def number(value: float | None, form: str) -> str:
     """The formatted value, "-" where there is none."""
     return "-" if value is None else format(value, form)
+
+
+class LocalAlerts:
+    """Pushes the alerts of the run in ``folder``. ``tell`` prints a warning on the thread of `refresh` and `close`."""
+
+    def __init__(
+        self, config: RunConfig, folder: Path, islands: Sequence[Island], tell: Callable[[str], None]
+    ) -> None:
+        self._run = RunFolder(folder)
+        self._islands = islands
+        self._tell = tell
+        self._warnings: SimpleQueue[str] = SimpleQueue()
+        self._push = AlertPush(config.alerts, config.job.name, RunPaths(folder).alerts, self._warnings.put)
+        self._began = self._checked = time.monotonic()
+        self._has_started = self._has_finished = False
+
+    def refresh(self) -> None:
+        now = time.monotonic()
+        is_starting = any(island.phase is Phase.STARTING for island in self._islands)
+        self._has_started |= now - self._began > ALERT_START_S or not is_starting
+        if self._has_started and now - self._checked >= ALERT_CHECK_S:
+            self._checked = now
+            self._observe()
+        self._show_warnings()
+
+    def close(self) -> None:
+        """Send the last messages, after all islands have exited."""
+        if self._has_started or all(island.phase is Phase.DONE for island in self._islands):
+            self._observe()
+        if not self._has_finished and any(island.phase is not Phase.DONE for island in self._islands):
+            self._push.stopped(f"`run` has exited; {'; '.join(map(_stop_message, self._islands))}")
+        self._push.close()
+        self._show_warnings()
+
+    def _observe(self) -> None:
+        with suppress(UserError):  # no island has written an event yet
+            run = self._run.read()
+            self._has_finished = is_finished(run)
+            # An island that has used up its restarts has written nothing about that.
+            reported = {number for number, one in run.summaries().items() if one.state == "failed"}
+            failed = [
+                one for one in self._islands if one.phase is Phase.FAILED and one.number not in reported
+            ]
+            self._push.observe(run, [Alert("failed", _stop_message(one), one.number) for one in failed])
+
+    def _show_warnings(self) -> None:
+        while not self._warnings.empty():
+            self._tell(f"warning: {self._warnings.get()}")
+
+
+def _stop_message(island: Island) -> str:
+    verbs = {Phase.DONE: "is done", Phase.FAILED: "has failed", Phase.FATAL: "has failed"}
+    verb = verbs.get(island.phase, "has stopped")
+    reason = f" ({island.reason})" if island.reason else ""
+    return f"island {island.number} {verb} at step {island.figures.step:,}{reason}"

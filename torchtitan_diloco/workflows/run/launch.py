@@ -2,11 +2,10 @@
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from queue import SimpleQueue
 from typing import Protocol
 
 import tomli
@@ -16,6 +15,7 @@ from rich.console import Console
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.load import Resolved, load_again, to_toml
 from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -23,17 +23,14 @@ from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.titan import require_supported
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
-from torchtitan_diloco.net.alerts import AlertPush
 from torchtitan_diloco.net.tokens import fall_back_to
 from torchtitan_diloco.observe.milestone_command import HubPublisher, following
 from torchtitan_diloco.observe.reading import anchor_agreement
-from torchtitan_diloco.observe.summary.folder import RunFolder as EventFolder
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
-from torchtitan_diloco.observe.views.alerts import Alert, has_diverged
-from torchtitan_diloco.observe.views.states import is_finished
+from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.outer.slots import own_steps
-from torchtitan_diloco.outer.spec import DefaultsSource, RunDefaults
+from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.store.folder import (
     HubPaths,
     IslandPaths,
@@ -50,7 +47,6 @@ from torchtitan_diloco.util.process import adopt_orphans, children_of
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.run.command import (
     INCARNATION,
-    RUN_ID,
     Gpus,
     Launch,
     describe_gpus,
@@ -59,7 +55,14 @@ from torchtitan_diloco.workflows.run.command import (
     trainer_environment,
     visible_gpus,
 )
-from torchtitan_diloco.workflows.run.display import AlertFeed, View, make_console, print_closing, say
+from torchtitan_diloco.workflows.run.display import (
+    AlertFeed,
+    LocalAlerts,
+    View,
+    make_console,
+    print_closing,
+    say,
+)
 from torchtitan_diloco.workflows.run.folder import (
     DataIdentity,
     Decision,
@@ -82,10 +85,6 @@ from torchtitan_diloco.workflows.run.supervisor import (
 
 DEVICE_DEFAULTS = ("training.mixed_precision_param", "compile.enable")
 """Settings that the trainer adapts to the device unless the user sets them."""
-
-ALERT_CHECK_S = 2.0
-ALERT_START_S = 300.0
-"""The longest that alerts wait for all islands to start. Until then, the folder may show an earlier `run`'s events."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -439,58 +438,3 @@ def _exit_code(supervisor: Supervisor, *, equal: bool) -> int:
     lost = any(island.lost for island in supervisor.islands)
     saved = any(island.saved is not None for island in supervisor.islands)
     return EXIT_FAILED if lost and not saved else EXIT_RESUMABLE
-
-
-class LocalAlerts:
-    """Pushes the alerts of the run in ``folder``. ``tell`` prints a warning on the thread of `refresh` and `close`."""
-
-    def __init__(
-        self, config: RunConfig, folder: Path, islands: Sequence[Island], tell: Callable[[str], None]
-    ) -> None:
-        self._run = EventFolder(folder)
-        self._islands = islands
-        self._tell = tell
-        self._warnings: SimpleQueue[str] = SimpleQueue()
-        self._push = AlertPush(config.alerts, config.job.name, RunPaths(folder).alerts, self._warnings.put)
-        self._began = self._checked = time.monotonic()
-        self._has_started = self._has_finished = False
-
-    def refresh(self) -> None:
-        now = time.monotonic()
-        is_starting = any(island.phase is Phase.STARTING for island in self._islands)
-        self._has_started |= now - self._began > ALERT_START_S or not is_starting
-        if self._has_started and now - self._checked >= ALERT_CHECK_S:
-            self._checked = now
-            self._observe()
-        self._show_warnings()
-
-    def close(self) -> None:
-        """Send the last messages, after all islands have exited."""
-        if self._has_started or all(island.phase is Phase.DONE for island in self._islands):
-            self._observe()
-        if not self._has_finished and any(island.phase is not Phase.DONE for island in self._islands):
-            self._push.stopped(f"`run` has exited; {'; '.join(map(_stop_message, self._islands))}")
-        self._push.close()
-        self._show_warnings()
-
-    def _observe(self) -> None:
-        with suppress(UserError):  # no island has written an event yet
-            run = self._run.read()
-            self._has_finished = is_finished(run)
-            # An island that has used up its restarts has written nothing about that.
-            reported = {number for number, one in run.summaries().items() if one.state == "failed"}
-            failed = [
-                one for one in self._islands if one.phase is Phase.FAILED and one.number not in reported
-            ]
-            self._push.observe(run, [Alert("failed", _stop_message(one), one.number) for one in failed])
-
-    def _show_warnings(self) -> None:
-        while not self._warnings.empty():
-            self._tell(f"warning: {self._warnings.get()}")
-
-
-def _stop_message(island: Island) -> str:
-    verbs = {Phase.DONE: "is done", Phase.FAILED: "has failed", Phase.FATAL: "has failed"}
-    verb = verbs.get(island.phase, "has stopped")
-    reason = f" ({island.reason})" if island.reason else ""
-    return f"island {island.number} {verb} at step {island.figures.step:,}{reason}"

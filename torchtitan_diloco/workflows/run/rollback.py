@@ -12,13 +12,8 @@ from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.data.auditing.history import committed_positions, surviving
 from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.net.hub_commands import (
-    CANNOT_SKIP,
-    RollbackHistory,
-    RollbackRequest,
-    RollbackTarget,
-    ask_lighthouse,
-)
+from torchtitan_diloco.net.hub_commands import CANNOT_SKIP, RollbackHistory, RollbackRequest, RollbackTarget
+from torchtitan_diloco.net.mark_status import ask_lighthouse
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.rollback import (

@@ -8,7 +8,7 @@ from tests.helpers.config_values import changed
 from torchtitan_diloco.config.load import agreement, load_config
 from torchtitan_diloco.config.schema.fields import keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan import SHAPE_KEYS
+from torchtitan_diloco.config.shape import SHAPE_KEYS
 from torchtitan_diloco.errors import UserError
 
 REPO = Path(__file__).parents[4]

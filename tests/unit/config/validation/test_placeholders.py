@@ -6,7 +6,7 @@ import pytest
 
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.validation.placeholders import placeholder_warnings
+from torchtitan_diloco.config.validation.warnings import placeholder_warnings
 
 
 @pytest.mark.ci

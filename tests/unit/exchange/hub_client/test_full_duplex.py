@@ -13,8 +13,8 @@ from tests.helpers.access import KEY
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client import http
-from torchtitan_diloco.net.chunks import TokenBucket
 from torchtitan_diloco.net.http.client import CHALLENGE, CHECKSUM, EPOCH, PROOF, server_proof
+from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.quorum import Member
 

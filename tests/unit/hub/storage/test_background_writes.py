@@ -9,9 +9,10 @@ import pytest
 import torch
 
 from tests.helpers.timeouts import until
-from torchtitan_diloco.hub.storage.island_records import WriteQueue
+from torchtitan_diloco.hub.core.run import Offloader
+from torchtitan_diloco.hub.storage.journal import WriteQueue
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultFiles, ResultLog
-from torchtitan_diloco.hub.storage.store import Fenced, Offloader
+from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.workers.pool import WorkerLost
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.util import runtime

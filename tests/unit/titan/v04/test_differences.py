@@ -15,8 +15,8 @@ from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 from tests.helpers import islands, tiny
 from tests.unit.titan.v04.test_settings import translated
 from torchtitan_diloco.config.schema.catalog import unknown_model
-from torchtitan_diloco.config.schema.ranges import CATALOG_FILE
 from torchtitan_diloco.config.schema.run import ModelConfig
+from torchtitan_diloco.config.schema.titan_names import CATALOG_FILE
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model.identity import architecture
 from torchtitan_diloco.titan.model.spec import model_spec

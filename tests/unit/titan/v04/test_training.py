@@ -9,8 +9,8 @@ from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.models.gpt_oss.moe import GptOssGroupedLinear
 
 from tests.helpers import checkpointed_island, islands, tiny
-from torchtitan_diloco.config.schema.ranges import NEW_TEXT_MODELS, TEXT_MODELS
 from torchtitan_diloco.config.schema.run import ModelConfig
+from torchtitan_diloco.config.schema.titan_names import NEW_TEXT_MODELS, TEXT_MODELS
 from torchtitan_diloco.island import muon
 from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections, is_stacked

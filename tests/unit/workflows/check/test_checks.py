@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.inputs import require_full_batches
-from torchtitan_diloco.workflows.check.preflight.rows import require_free_port
+from torchtitan_diloco.workflows.check.preflight.gloo import require_free_port
 
 
 @pytest.fixture

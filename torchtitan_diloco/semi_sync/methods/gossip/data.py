@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from torchtitan_diloco.data.auditing.history import committed_ends
 from torchtitan_diloco.data.auditing.ledger import ranges, read_ledger
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.figures import Cause
+from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.samples.assignment import furthest, lasting_share
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount

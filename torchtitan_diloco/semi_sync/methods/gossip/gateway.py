@@ -6,6 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import wait
 from typing import TypeVar
 
+from torchtitan_diloco.config.run_defaults import DefaultsSource
 from torchtitan_diloco.errors import HubUnavailable, OtherDefaults, Resumable, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.exchange.gossip.session import fetch_state, serve_state
@@ -14,7 +15,7 @@ from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.history.amendments import differing_values
 from torchtitan_diloco.outer.history.membership import absent_leader, may_bootstrap
-from torchtitan_diloco.outer.spec import FINGERPRINT, DefaultsSource, describe_differences
+from torchtitan_diloco.outer.spec import FINGERPRINT, describe_differences
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.gateway_calls import wait_for
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import Mixer

@@ -11,7 +11,7 @@ import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.transport import Heal
-from torchtitan_diloco.observe.figures import Cause
+from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.buffers import AVERAGE, MARK, OUTER_STEP, SETTING
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment
@@ -19,8 +19,7 @@ from torchtitan_diloco.outer.gossip import blocks_of
 from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.counters import log_skipped_steps
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup, log_skipped_steps, register_semi_sync
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.guard.deltas import round_fields
 from torchtitan_diloco.semi_sync.guard.loss import LossGuard, Verdict

@@ -13,12 +13,13 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.errors import OtherRelease
 from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
 from torchtitan_diloco.outer.digest import link
 from torchtitan_diloco.outer.history.amendments import TOKENS, differing_values
 from torchtitan_diloco.outer.history.lineage import begins_with_others
-from torchtitan_diloco.outer.spec import RunDefaults, describe_differences
+from torchtitan_diloco.outer.spec import describe_differences
 from torchtitan_diloco.util.schema import convert
 
 FORMAT = 1  # of a ``ProgressState`` in JSON

@@ -21,8 +21,7 @@ from torchtitan_diloco.exchange.collectives import first_line
 from torchtitan_diloco.island.replica import combine
 from torchtitan_diloco.outer.samples.assignment import held_streams, share_of
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, register_semi_sync
-from torchtitan_diloco.semi_sync.counters import log_skipped_steps
+from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, log_skipped_steps, register_semi_sync
 from torchtitan_diloco.semi_sync.methods.sync.election import ProgressState
 from torchtitan_diloco.semi_sync.methods.sync.quorum import Quorum
 from torchtitan_diloco.util.runtime import time

@@ -6,6 +6,7 @@ directions, because a middlebox may accept a connection without forwarding it.
 """
 
 import contextlib
+import errno
 import json
 import socket
 import threading
@@ -13,25 +14,25 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.net.reachability import host_and_port, moved_address
-from torchtitan_diloco.util.network import advertised, bind, families, resolves_to_loopback, route_to, url_of
-from torchtitan_diloco.util.runtime import in_background, report_only, start_thread
-from torchtitan_diloco.workflows.check.preflight.rows import (
-    ANSWER_S,
-    Place,
-    Probe,
-    Row,
-    address_text,
-    connect,
+from torchtitan_diloco.util.network import (
+    advertised,
+    bind,
+    bracketed,
     connection_failure,
-    ephemeral_ports,
-    look,
+    families,
+    resolves_to_loopback,
+    route_to,
+    url_of,
 )
+from torchtitan_diloco.util.runtime import in_background, report_only, start_thread
+from torchtitan_diloco.workflows.check.preflight.rows import ANSWER_S, CONNECT_S, Probe, Row, look
 
 PURPOSES = ("messages", "store", "gloo pair")
 LINE_LIMIT = 4096  # bytes
@@ -44,6 +45,8 @@ MARK = b"torchft"
 AFTER_S = 3.5
 """Stop waiting for peers this long before the deadline, to leave time for the remaining connections."""
 OR_HUB = 'or use outgoing connections only, with transport.kind = "hub"'
+
+Place = tuple[str, int]
 
 
 class UnexpectedPeer(Exception):
@@ -375,3 +378,48 @@ def _inward(peer: Peer, host: str, listener: ProbeListener) -> Probe:
 
     probe = Probe(who, "in", f"{host}: {ports}", remedy, check)
     return probe
+
+
+def connect(place: Place, until: float) -> socket.socket:
+    """Connect within CONNECT_S and before the deadline ``until``. Raises OSError."""
+    seconds = max(0.1, min(CONNECT_S, until - time.monotonic()))
+    sock = socket.create_connection(place, timeout=seconds)
+    sock.settimeout(ANSWER_S)
+    return sock
+
+
+def address_text(place: Place) -> str:
+    host, port = place
+    return f"{bracketed(host)}:{port}"
+
+
+def ephemeral_ports() -> str:
+    """Return this machine's ephemeral port range."""
+    try:
+        low, high = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
+    except (OSError, ValueError):
+        return "1024-65535"
+    return f"{low}-{high}"
+
+
+def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
+    """Raise UserError if ``island.port`` is unavailable or several local islands would share it."""
+    port = config.island.port
+    islands = config.semi_sync.num_islands
+    if not port or config.semi_sync.traits.standalone:
+        return
+    if islands > 1:
+        raise UserError(
+            f"island.port: is {port}, but the {islands} islands that `run` starts on this machine cannot share it; "
+            "leave it out and each takes a free one"
+        )
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+            probe.listen(1)
+        except OSError as error:
+            state = "taken" if error.errno == errno.EADDRINUSE else f"unavailable ({error.strerror})"
+            raise UserError(
+                f"island.port: {port} is {state} on this machine; choose another, or 0 for a free one"
+            ) from None

@@ -31,17 +31,9 @@ from torchtitan_diloco.net.http.tls import client_context, distrust
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.standalone.mirror import read_outage
-from torchtitan_diloco.util.network import port_of
+from torchtitan_diloco.util.network import connection_failure, port_of
 from torchtitan_diloco.workflows.check.preflight.paths import why_not_written
-from torchtitan_diloco.workflows.check.preflight.rows import (
-    ANSWER_S,
-    CONNECT_S,
-    Outcome,
-    Probe,
-    Row,
-    connection_failure,
-    look,
-)
+from torchtitan_diloco.workflows.check.preflight.rows import ANSWER_S, CONNECT_S, Outcome, Probe, Row, look
 
 NOT_REACHED = "not reached"
 SKEW_S = 60.0

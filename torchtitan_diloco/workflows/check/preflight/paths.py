@@ -14,8 +14,8 @@ import psutil
 from torchtitan_diloco.assets import PREFIX
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files, own_component
-from torchtitan_diloco.config.schema.ranges import TEST_SET, is_dataset
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.tokenizer import tokenizer_folder

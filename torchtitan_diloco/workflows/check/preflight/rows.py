@@ -1,18 +1,13 @@
-"""What all preflight checks share: result rows, probes that run concurrently under a deadline, and test connections."""
+"""What all preflight checks share: result rows, and probes that run concurrently under a deadline."""
 
-import errno
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import wait
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Literal
 
-from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.util.network import bracketed
 from torchtitan_diloco.util.runtime import in_background
 
 Outcome = Literal["ok", "warn", "fail"]
@@ -20,7 +15,6 @@ Way = Literal["out", "in", "here"]
 
 CONNECT_S = 2.5
 ANSWER_S = 2.5
-Place = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,61 +95,3 @@ def output_of(command: Sequence[str]) -> str:
     except (OSError, subprocess.TimeoutExpired):
         return ""
     return done.stdout if done.returncode == 0 else ""
-
-
-def connect(place: Place, until: float) -> socket.socket:
-    """Connect within CONNECT_S and before the deadline ``until``. Raises OSError."""
-    seconds = max(0.1, min(CONNECT_S, until - time.monotonic()))
-    sock = socket.create_connection(place, timeout=seconds)
-    sock.settimeout(ANSWER_S)
-    return sock
-
-
-def connection_failure(error: BaseException) -> str:
-    """Describe a connection failure."""
-    if isinstance(error, TimeoutError):
-        return "no answer: packets are dropped in transit"
-    if isinstance(error, ConnectionRefusedError):
-        return "refused: the host is reachable, but nothing listens at that port"
-    if isinstance(error, socket.gaierror):
-        return "the name does not resolve here"
-    if isinstance(error, OSError) and error.strerror:
-        return error.strerror.lower()
-    return str(error) or type(error).__name__
-
-
-def address_text(place: Place) -> str:
-    host, port = place
-    return f"{bracketed(host)}:{port}"
-
-
-def ephemeral_ports() -> str:
-    """Return this machine's ephemeral port range."""
-    try:
-        low, high = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
-    except (OSError, ValueError):
-        return "1024-65535"
-    return f"{low}-{high}"
-
-
-def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
-    """Raise UserError if ``island.port`` is unavailable or several local islands would share it."""
-    port = config.island.port
-    islands = config.semi_sync.num_islands
-    if not port or config.semi_sync.traits.standalone:
-        return
-    if islands > 1:
-        raise UserError(
-            f"island.port: is {port}, but the {islands} islands that `run` starts on this machine cannot share it; "
-            "leave it out and each takes a free one"
-        )
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-            probe.listen(1)
-        except OSError as error:
-            state = "taken" if error.errno == errno.EADDRINUSE else f"unavailable ({error.strerror})"
-            raise UserError(
-                f"island.port: {port} is {state} on this machine; choose another, or 0 for a free one"
-            ) from None

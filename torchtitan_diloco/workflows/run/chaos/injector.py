@@ -12,10 +12,10 @@ from pathlib import Path
 import psutil
 
 from torchtitan_diloco.observe.goodput import InjectedFault
+from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 from torchtitan_diloco.util.files import Lines
 from torchtitan_diloco.workflows.run.chaos.plan import WITHOUT_ISLAND, Fault, Plan
-from torchtitan_diloco.workflows.run.launch import RUN_ID
 from torchtitan_diloco.workflows.run.server import Kind, LocalServer
 from torchtitan_diloco.workflows.run.signals import StopRequests
 from torchtitan_diloco.workflows.run.supervisor import Island, Phase, Supervisor

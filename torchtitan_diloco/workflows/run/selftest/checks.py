@@ -5,6 +5,7 @@ import json
 import os
 import shlex
 import signal
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -305,3 +306,14 @@ CHECKS: dict[str, Callable[[Suite], str]] = {
     "rejoin": rejoin,
     FABRIC: fabric,
 }
+
+
+def run_check(suite: Suite, name: str) -> dict[str, Any]:
+    began = time.monotonic()
+    try:
+        result, detail = "pass", CHECKS[name](suite)
+    except Skipped as reason:
+        result, detail = "skip", str(reason)
+    except CheckFailed as reason:
+        result, detail = "fail", str(reason)
+    return {"name": name, "result": result, "seconds": round(time.monotonic() - began, 1), "detail": detail}

@@ -1,75 +1,24 @@
-"""Produce the report of ``selftest``, in this process or in a Slurm job with the environment of the site's training jobs."""
+"""Run ``selftest`` in a Slurm job with the environment of the site's training jobs, and wait for its report."""
 
 import json
-import platform
 import shlex
-import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco import __version__
 from torchtitan_diloco.slurm import client, script
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import Mount
-from torchtitan_diloco.util.versions import torchft_version
-from torchtitan_diloco.workflows.run.selftest.checks import CHECKS, FABRIC, Skipped, Suite, fabric_step_lines
-from torchtitan_diloco.workflows.run.selftest.trial import SETTINGS, CheckFailed, tiny_run
+from torchtitan_diloco.workflows.run.selftest.checks import FABRIC, fabric_step_lines
+from torchtitan_diloco.workflows.run.selftest.trial import SETTINGS, tiny_run
 
 REPORT = "report.json"
 
-# Runs in its own process: a broken driver may crash it, and its context must not occupy a GPU afterwards.
-_ASK_TORCH = """
-import json, torch
-found = {"cuda": torch.version.cuda, "rocm": torch.version.hip, "devices": "CPU"}
-if torch.accelerator.is_available():
-    found["devices"] = f"{torch.accelerator.device_count()} x {torch.get_device_module().get_device_name(0)}"
-if torch.cuda.is_available() and torch.distributed.is_nccl_available():
-    found["nccl"] = ".".join(map(str, torch.cuda.nccl.version()))
-print(json.dumps({name: value for name, value in found.items() if value}))
-"""
 
 LOG = "job.log"
 LONGEST_POLL_S = 30.0
 _OF_TRAINING = ("--job-name=", "--signal=", "--dependency=singleton", "--requeue", "--no-kill")
-
-
-def versions(timeout_s: float) -> dict[str, str]:
-    """Describe the installation: its packages, platform and devices."""
-    found = {
-        "torchtitan_diloco": __version__,
-        "python": platform.python_version(),
-        "platform": platform.platform(),
-    }
-    for package in ("torch", "torchtitan"):
-        try:
-            found[package] = metadata.version(package)
-        except metadata.PackageNotFoundError:
-            found[package] = "not installed"
-    found["torchft"] = torchft_version() or "not installed"
-    try:
-        asked = subprocess.run(
-            [sys.executable, "-c", _ASK_TORCH], capture_output=True, timeout=timeout_s, check=True
-        )
-    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-        output = (error.stderr or b"torch did not answer").decode(errors="replace")
-        reason = output.strip().rpartition("\n")[2]
-        return found | {"devices": f"unknown ({reason})"}
-    return found | dict(json.loads(asked.stdout.splitlines()[-1]))
-
-
-def run_check(suite: Suite, name: str) -> dict[str, Any]:
-    began = time.monotonic()
-    try:
-        result, detail = "pass", CHECKS[name](suite)
-    except Skipped as reason:
-        result, detail = "skip", str(reason)
-    except CheckFailed as reason:
-        result, detail = "fail", str(reason)
-    return {"name": name, "result": result, "seconds": round(time.monotonic() - began, 1), "detail": detail}
 
 
 def script_of(
