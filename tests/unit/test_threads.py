@@ -46,7 +46,7 @@ STARTS_THREADS = {"util/runtime.py", "standalone/forward.py", "standalone/mirror
 """The standalone scripts run without the package. Their threads end their counterparts' waits themselves."""
 HAS_POOL = {
     "titan/checkpoint/milestones.py", "data/file_progress.py", "exchange/gossip/session.py", "exchange/heal.py",
-    "hub/http/bodies.py", "hub/http/routes.py", "hub/speed.py", "hub/storage/store.py", "hub/storage/result_log.py",
+    "hub/http/bodies.py", "hub/http/routes.py", "hub/speed.py", "hub/storage/result_log.py",
     "hub/storage/journal.py", "hub/workers/service.py", "net/chunks.py", "outer/kernels/jit.py",
     "outer/kernels/tiles.py", "workflows/init/transfer.py", "titan/checkpoint/manager.py", "hub/core/run.py",
 }  # fmt: skip
