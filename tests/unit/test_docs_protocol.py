@@ -26,7 +26,7 @@ def declarations(source: str) -> Iterator[tuple[str, ast.expr]]:
                 yield method, path
             case ast.Call(func=ast.Attribute(attr="add_route"), args=[ast.Constant(method), path, *_]):
                 yield method, path
-            case ast.Call(func=ast.Name("Route"), args=[ast.Constant() as path, *_]):
+            case ast.Call(func=ast.Name("Route"), args=[ast.Constant() | ast.Name() as path, *_]):
                 given = [ast.literal_eval(each.value) for each in node.keywords if each.arg == "methods"]
                 for method in given[0] if given else ["GET"]:
                     yield method, path

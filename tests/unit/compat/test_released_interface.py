@@ -38,10 +38,13 @@ UNDOCUMENTED = {
     "anew",
     "early_download",
     "guarded",
+    "inherit_tokens",
     "is_other_run",
     "lacking",
     "new_member",
     "pieces_of",
+    "take_over",
+    "taken",
     "was_queued",
 }
 """Members and arguments of supported classes that the docs never showed, and that may go or move."""

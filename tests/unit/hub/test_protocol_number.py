@@ -30,7 +30,7 @@ UPGRADE_ISLAND = (
 @pytest.mark.parametrize("kind", ["hub", "spool"])
 def test_an_island_at_a_later_hub_is_told_to_upgrade(kind: str, tmp_path: Path) -> None:
     later_hub = mock.patch.multiple(
-        "torchtitan_diloco.net.http.body", PROTOCOL=PROTOCOL + 1, __version__="9.0.0"
+        "torchtitan_diloco.net.http.server", PROTOCOL=PROTOCOL + 1, __version__="9.0.0"
     )
     refusal = mock.patch("torchtitan_diloco.hub.http.routes.Service._hello", side_effect=LATER)
     with later_hub, refusal, serving(None, spools=[tmp_path]) as hub:

@@ -46,7 +46,7 @@ from torchtitan_diloco.workflows.export.model import BlankModel
 MODELS = ["llama3", "qwen3"]
 
 
-def two_layers(config: RunConfig, converts: bool = True) -> ModelSpec:
+def two_layers(config: RunConfig, converts: bool = True, base: object = None) -> ModelSpec:
     """The model that the settings name, cut short to save time."""
     spec: ModelSpec = run_model(config)
     spec.model.layers = spec.model.layers[:2]
@@ -270,7 +270,7 @@ def test_a_tied_embedding_is_one_tensor_for_hugging_face_and_two_for_torchtitan(
     spec = tiny.tiny_model_spec(tied=True)
     if spec.state_dict_adapter is None:
         spec.state_dict_adapter = Llama3StateDictAdapter
-    monkeypatch.setattr("torchtitan_diloco.titan.model.scoring.run_model", lambda config, converts: spec)
+    monkeypatch.setattr("torchtitan_diloco.titan.model.scoring.run_model", lambda config, **_: spec)
     run = make_run(tmp_path / "run", "llama3", fragments=2)
     assert "lm_head.weight" not in run.anchor
     assert run.export(tmp_path / "own", "--format", "safetensors") == 0
