@@ -16,6 +16,10 @@ SPEED_TEST = REPO / "torchtitan_diloco/hub/speed.py"
 """Its server only talks to itself."""
 
 
+def is_constant(node: ast.expr) -> bool:
+    return isinstance(node, ast.Constant) or (isinstance(node, ast.Name) and node.id.isupper())
+
+
 def declarations(source: str) -> Iterator[tuple[str, ast.expr]]:
     """Yield the method and the path of each `Route`, `add_route` and row of a route table."""
     for node in ast.walk(ast.parse(source)):
@@ -26,7 +30,7 @@ def declarations(source: str) -> Iterator[tuple[str, ast.expr]]:
                 yield method, path
             case ast.Call(func=ast.Attribute(attr="add_route"), args=[ast.Constant(method), path, *_]):
                 yield method, path
-            case ast.Call(func=ast.Name("Route"), args=[ast.Constant() | ast.Name() as path, *_]):
+            case ast.Call(func=ast.Name("Route"), args=[path, *_]) if is_constant(path):
                 given = [ast.literal_eval(each.value) for each in node.keywords if each.arg == "methods"]
                 for method in given[0] if given else ["GET"]:
                     yield method, path
