@@ -153,7 +153,9 @@ def require_checkpoint(folder: Path, in_hf: bool) -> None:
     problem = f"{SETTING}: {folder} is not a complete TorchTitan checkpoint"
     saved = step_folders(folder)
     steps = [path for path in saved if os.path.exists(path / ".metadata")]
-    steps = steps or [path for path in (*saved, *step_folders(folder / MILESTONES)) if is_milestone(path)]
+    if os.access(folder / MILESTONES, os.R_OK):
+        saved += step_folders(folder / MILESTONES)
+    steps = steps or [path for path in saved if is_milestone(path)]
     if steps:
         latest = max(steps, key=step_of)
         raise UserError(f"{problem}; it holds checkpoints: give one of them, {latest} for instance")
