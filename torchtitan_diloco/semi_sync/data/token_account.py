@@ -53,9 +53,11 @@ class FragmentAccount(Struct):
     sent: dict[int, Delta] = {}  # by number
     history: list[MergeTotal] = []
     discount: float = 1.0  # the mean over the merged tokens; a rollback keeps it
-    undone: list[MergeTotal] | UnsetType = (
-        UNSET  # by the latest rewind or rollback; another site's history may still have them
-    )
+    undone: list[MergeTotal] | UnsetType = UNSET  # another site's history may still have these merges
+
+    def give_up(self, totals: Sequence[MergeTotal]) -> None:
+        """Add to the undone merges. Earlier ones stay, because a fork may lose against the history that has them."""
+        self.undone = [*(self.undone or []), *totals][-2 * HISTORY :]
 
 
 class Stored(Struct):
@@ -199,14 +201,15 @@ class TokenAccount:
         undone: list[MergeTotal] = []
         while fragment.history and not survives(fragment.history[-1].version, fragment.history[-1].lineage):
             undone.insert(0, fragment.history.pop())
-            fragment.undone = undone
+        if undone:
+            fragment.give_up(undone)
             fragment.merged = fragment.history[-1].merged if fragment.history else 0
             self._changed = True
 
     def _redo(self, index: int, undone: Sequence[MergeTotal], entry: Mapping[str, Any]) -> None:
         """Count again the merges that the island gave up, if it now follows a history that has them."""
         fragment = self.fragments[index]
-        for total in undone:
+        for total in sorted(undone, key=lambda each: each.version):
             is_later = not fragment.history or total.version > fragment.history[-1].version
             if is_later and is_proven_ancestor(entry, total.version, total.lineage):
                 self._reclaim(index, total.merged - fragment.merged)
@@ -248,7 +251,7 @@ class TokenAccount:
                 )
                 kept.append(before)
             fragment.history = kept
-            fragment.undone = later
+            fragment.give_up(later)
             fragment.merged = before.merged
 
     def reconcile(self, outer: OuterState, receipts: Receipts | None, before: float) -> list[int]:
