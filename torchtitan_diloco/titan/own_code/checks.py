@@ -41,6 +41,7 @@ from torchtitan_diloco.titan.own_code.classes import (
     is_own,
     overridden,
     own_classes,
+    stock_base,
 )
 from torchtitan_diloco.titan.own_code.config import override_parts
 from torchtitan_diloco.titan.sections import require_places
@@ -166,7 +167,8 @@ def change_notes(run: RunConfig, config: Any) -> list[Finding]:
         if not (is_dataclass(theirs) and is_dataclass(ours)):
             values.append(path)
         elif isinstance(ours, type(theirs)):
-            wrapped.append(f"{path or 'the trainer'} ({_component_name(theirs)})")
+            kind = stock_base(class_of(theirs)) if _is_plugins(theirs) else class_of(theirs)
+            wrapped.append(f"{path or 'the trainer'} ({kind.__name__})")
         else:
             message = f"job.base: {path} is {_component_name(ours)} instead of the function's {_component_name(theirs)}"
             found.append(Finding(message, severity="warning" if is_own(theirs) else "note"))
@@ -182,7 +184,7 @@ def change_notes(run: RunConfig, config: Any) -> list[Finding]:
 def _differences(theirs: Any, ours: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
     """Yield the dotted path and both values of each difference in type or value. Items of a list share its path."""
     if is_dataclass(theirs) and isinstance(ours, type(theirs)):
-        if type(ours) is not type(theirs):
+        if type(ours) is not type(theirs) or _is_plugins(theirs):
             yield path, theirs, ours
         for name in (field.name for field in fields(theirs)):
             below = f"{path}.{name}".lstrip(".")
@@ -192,6 +194,11 @@ def _differences(theirs: Any, ours: Any, path: str) -> Iterator[tuple[str, Any, 
             yield from _differences(one, other, path)
     elif _stable_repr(theirs) != _stable_repr(ours):
         yield path, theirs, ours
+
+
+def _is_plugins(config: Any) -> bool:
+    """Return whether the plug-in has put this component into the model while the user's function ran."""
+    return class_of(config).__module__.startswith("torchtitan_diloco.")
 
 
 def _stable_repr(value: Any) -> str:
