@@ -159,6 +159,7 @@ class Learner:
         self.sleep: Callable[[float], object] = lambda seconds: None
         for optimizer in optimizers:
             optimizer.param_groups[0]["lr"] = 1.0
+        self._lr_scale = lambda: 1.0
 
     def begin(self, method: SemiSync, setup: Setup) -> None:
         """Start a job."""

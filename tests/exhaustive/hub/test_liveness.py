@@ -47,6 +47,8 @@ SLOW_REPLAY = 2436
 """A seed in which no job of the usual length outlasts a site's replay of the result log."""
 UNREPORTED = 2615
 """A seed in which a site is purged before it has reported tokens that the hub has merged."""
+FEW_UNREPORTED = 2503
+"""A seed in which those tokens are so few that, once a fourth site reports, rounding could explain them."""
 RAISED_BUDGET = 2668
 """A seed in which the purged site with the pretrained weights returns with a higher budget in its file."""
 
@@ -117,7 +119,9 @@ def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp
     run_operated(tmp_path, seed)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=40, sweep=300, pinned=(UNREPORTED, RAISED_BUDGET)))
+@pytest.mark.parametrize(
+    "seed", single_seeds(ci=1, slow=40, sweep=300, pinned=(UNREPORTED, FEW_UNREPORTED, RAISED_BUDGET))
+)
 def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
     run_operated(tmp_path, seed, kind=SmallSearch)
 

@@ -377,8 +377,9 @@ class OperatedSearch(Operator, Undoing, Search):
         # The totals fall again as each island follows a rollback.
         for (who, key), before in self.shown.items() if self.is_purged and not self.undos else ():
             now = shown.get((who, key), 0)
-            # Each island's account is rounded.
-            slack = len(self.sites) if (who, key) == ("the run", "tokens_merged") else 1
+            # Each island's account is rounded. After a purge, both totals of the run take the hub's count into account,
+            # unless rounding explains the difference.
+            slack = len(self.sites) if who == "the run" else 1
             if key == "tokens_lost":  # a checkpoint can bring lost work back
                 continue
             if key == "tokens_merged" and who != "the run":
