@@ -49,6 +49,8 @@ UNREPORTED = 2615
 """A seed in which a site is purged before it has reported tokens that the hub has merged."""
 FEW_UNREPORTED = 2503
 """A seed in which those tokens are so few that, once a fourth site reports, rounding could explain them."""
+PURGED_AGAIN = 2593
+"""A seed in which that site is purged once more, so that no log tells its step time."""
 RAISED_BUDGET = 2668
 """A seed in which the purged site with the pretrained weights returns with a higher budget in its file."""
 
@@ -120,7 +122,8 @@ def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp
 
 
 @pytest.mark.parametrize(
-    "seed", single_seeds(ci=1, slow=40, sweep=300, pinned=(UNREPORTED, FEW_UNREPORTED, RAISED_BUDGET))
+    "seed",
+    single_seeds(ci=1, slow=40, sweep=300, pinned=(UNREPORTED, FEW_UNREPORTED, PURGED_AGAIN, RAISED_BUDGET)),
 )
 def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
     run_operated(tmp_path, seed, kind=SmallSearch)
