@@ -37,7 +37,7 @@ class ProcessClock(VirtualClock):
 
     def new_process(self):
         """Move the calling task, and the tasks that it spawns from now on, to a new process."""
-        getcurrent().process = SimpleNamespace(killed=False)
+        getcurrent().process = SimpleNamespace(killed=False, frozen=False)
         return getcurrent().process
 
     def spawn(self, task):
@@ -64,6 +64,22 @@ class ProcessClock(VirtualClock):
         for waiter in self._waiters:
             if waiter.task and waiter.task.process is process:
                 waiter.until = self.now
+
+    def freeze(self, process):
+        """Stop a process as SIGSTOP does, and return the function that continues it."""
+        process.frozen = True
+        stopped = [waiter for waiter in self._waiters if waiter.task and waiter.task.process is process]
+        before = [(waiter.until, waiter.ready) for waiter in stopped]
+        for waiter in stopped:
+            waiter.until, waiter.ready = math.inf, bool
+
+        def thaw():
+            process.frozen = False
+            for waiter, (until, ready) in zip(stopped, before, strict=True):
+                if not waiter.task.process.killed:
+                    waiter.until, waiter.ready = max(until, self.now), ready
+
+        return thaw
 
     def close(self):
         """End all tasks."""

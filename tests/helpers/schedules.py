@@ -263,7 +263,7 @@ class Actor:
         if not method.loop.flights:
             return self.make_way()
         parent, flight = method.outer.lineage, method.loop.flights[0]
-        outcome = method.syncs.gateway.poll(flight, 0)
+        outcome = method.syncs.gateway.poll(flight, 0, patient=False)
         if outcome is None:
             return None
         if outcome.status == "failed" and not flight.finite:

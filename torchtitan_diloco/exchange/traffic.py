@@ -1,5 +1,6 @@
 """Network traffic accounting for open slots."""
 
+import math
 from collections.abc import Callable
 
 from torchtitan_diloco.util.runtime import threading, time
@@ -24,13 +25,16 @@ class TransferProgress:
             self.moved = moved
             self._last = self._clock()
 
+    @property
+    def quiet_s(self) -> float:
+        return self._clock() - self._last
+
     def __str__(self) -> str:
         words = f"{self.moved / 1e6:.1f} of {max(self.total, self.moved) / 1e6:.1f} MB"
         if self._last > self._began:
             words += f" at {(self.moved - self._before) / 1e6 / (self._last - self._began):.2f} MB/s"
-        quiet = self._clock() - self._last
-        if self.moved < self.total and quiet > QUIET_S:
-            words += f", nothing for {quiet:.0f} s"
+        if self.moved < self.total and self.quiet_s > QUIET_S:
+            words += f", nothing for {self.quiet_s:.0f} s"
         return words
 
 
@@ -71,6 +75,11 @@ class Traffic:
         """Describe the progress of the slot's latest transfer; "" if there is none."""
         with self._lock:
             return str(self._moving[slot][0]) if slot in self._moving else ""
+
+    def quiet_s(self, slot: int) -> float:
+        """Return the seconds since the slot's latest transfer began or moved a byte; infinity if there is none."""
+        with self._lock:
+            return self._moving[slot][0].quiet_s if slot in self._moving else math.inf
 
     def close(self, slot: int) -> tuple[int, int]:
         """Stop tracking the slot and return its bytes (sent, received)."""

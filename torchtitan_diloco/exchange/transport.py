@@ -15,8 +15,10 @@ import torch
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.traits import TransportTraits, declare_transport
 from torchtitan_diloco.errors import RunEnded, UserError
+from torchtitan_diloco.exchange.activity import Activity
 from torchtitan_diloco.outer.history.lineage import Fork
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
+from torchtitan_diloco.outer.outage import Outage
 from torchtitan_diloco.outer.outcome import Receipts, SlotResult
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import TRANSPORT, Registry
@@ -223,6 +225,7 @@ class Hello:
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
         restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
         is_rejoining: The island has trained in this process, so only Resumable may end its wait for the run.
+        folder_id: Equal for the incarnations that use one folder in turn, so that each replaces the one before at once.
         checkpoints, weights_at, tokens_ahead, defaults: See ``Setup``.
     """
 
@@ -248,6 +251,7 @@ class Hello:
     defaults: RunDefaults = field(default_factory=RunDefaults)
     is_rejoining: bool = False
     checkpoints: Path | None = None
+    folder_id: str = ""
 
     @property
     def member(self) -> Member:
@@ -351,6 +355,21 @@ class Transport(ABC):
     def is_cut_off(self) -> bool:
         """Whether outcomes may be delayed because the coordinator is unreachable or awaiting islands. Takes no lock."""
         return False
+
+    activity: Activity | None = None
+    """What peers learn about this island's training loop. Set before ``join``, unless the run waits for every result."""
+
+    def is_stuck(self, waited_s: float) -> bool:
+        """Return whether a fault of another island holds up the oldest open slot. Must not block.
+
+        Args:
+            waited_s: The time since the slot's result was due.
+        """
+        return False
+
+    def outage_of_peers(self) -> Outage:
+        """Return the latest outage in the ``activity`` of the members that are not behind this island. Must not block."""
+        return Outage()
 
     @property
     def is_rolled_back(self) -> bool:

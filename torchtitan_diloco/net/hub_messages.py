@@ -436,6 +436,7 @@ class Hello:
     rejoins: bool = False
     record_bytes: int = 0
     defaults: RunDefaults = field(default_factory=RunDefaults)
+    folder_id: str = ""
 
     @classmethod
     def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
@@ -445,7 +446,7 @@ class Hello:
         state = checked_description(join.state, len(spec.sizes))
         return cls(
             member, spec, join.step, state, join.overdue is True, join.amend is True,
-            join.rejoins is True, join.record_bytes, join.defaults,
+            join.rejoins is True, join.record_bytes, join.defaults, join.folder_id,
         )  # fmt: skip
 
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:

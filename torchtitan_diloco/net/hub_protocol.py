@@ -15,6 +15,7 @@ from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.errors import OtherRelease
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.protocol import PROTOCOL, UNNUMBERED, other_release
+from torchtitan_diloco.outer.outage import ActivityReport, Outage
 from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.util.schema import Natural, convert
@@ -97,6 +98,7 @@ class Join(Body, frozen=True, omit_defaults=False):
     defaults: RunDefaults = RunDefaults()
     protocol: int = PROTOCOL
     version: str = __version__
+    folder_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
 
 
 class Admit(Body, frozen=True):
@@ -114,6 +116,7 @@ class Heartbeat(Body, frozen=True, omit_defaults=False):
     slot: Natural
     idle_s: Seconds
     step_s: Seconds = 0.0
+    activity: ActivityReport | msgspec.UnsetType = msgspec.UNSET
 
 
 class Leave(Body, frozen=True):
@@ -214,12 +217,17 @@ class Alive(Body, frozen=True, omit_defaults=False):
 
     With ``semi_sync.keep_pace``, ``fastest`` is the pace of the fastest other member. ``lr_scales`` has the latest
     ``amend --lr-scale`` that waits at the hub, by its id. It is None until a spool has brought the hub's answer.
+
+    A heartbeat with an ``activity`` also gets ``stalled_s``, the longest stall of an island that the oldest open slot
+    awaits, and the members' latest ``outage``.
     """
 
     member: bool
     settling: bool = False
     fastest: Pace | msgspec.UnsetType = msgspec.UNSET
     lr_scales: dict[str, float] | None = {}
+    stalled_s: float | msgspec.UnsetType = msgspec.UNSET
+    outage: Outage | msgspec.UnsetType = msgspec.UNSET
 
 
 class Announcement(Body, frozen=True):

@@ -33,6 +33,11 @@ def own_steps(steps: int, sync_every: int, own: int | None) -> int:
     return -(-steps * (own or sync_every) // sync_every)
 
 
+def slots_in_flight(overlap: int, fragments: int, sync_every: int) -> int:
+    """Return the most slots that are open at once, if every result is on time."""
+    return max(1, -(-overlap * fragments // sync_every))
+
+
 @dataclass(frozen=True, slots=True)
 class SlotClock:
     """The slot schedule of a run of ``steps`` steps that sends each of ``fragments`` fragments every ``sync_every``.

@@ -2,11 +2,13 @@
 
 import math
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from safetensors.torch import save_file
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.activity import Activity, Task
 from torchtitan_diloco.island.sharding import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.observe.token_counts import Cause
@@ -92,9 +94,11 @@ class LoopState:
         blocks = len(self.fragments) == 1 and config.overlap == 0 and not config.traits.hub_clock
         founders = None if blocks else config.num_islands
         self.data = self._make_data(founders)
-        self.session = (
-            Session(setup, self.fragments, wire, self.token_account) if self.group.is_gateway else None
-        )
+        self.trains_through_faults = config.trains_through_faults(is_elastic=self.data.is_leased)
+        self.activity = Activity() if self.trains_through_faults and self.group.is_gateway else None
+        self.session: Session | None = None
+        if self.group.is_gateway:
+            self.session = Session(setup, self.fragments, wire, self.token_account, self.activity)
         self.session_calls = GatewayCalls(setup, self.session, self.session)
 
     def _make_data(self, founders: int | None) -> DataAssignment:
@@ -215,6 +219,10 @@ class LoopState:
                 self.count_lost("run_ended", [index])
 
     # ---- progress ----------------------------------------------------------------------------------------------------
+
+    def busy_with(self, task: Task) -> AbstractContextManager[None]:
+        """Return a context in which peers wait for this island, for as long as the task usually takes."""
+        return self.activity.during(task) if self.activity else nullcontext()
 
     def count_step(self, tokens: int) -> None:
         """Add an inner step to each fragment's counters, which determine the merge weights."""

@@ -95,13 +95,16 @@ class OuterLoop(SemiSync):
         if loop.session:
             loop.session.before_step(loop.own_interval(loop.next_slot))
         loop.data.before_step(self.outer)
-        return super().inner_step(step, train)
+        with loop.busy_with("step"):
+            return super().inner_step(step, train)
 
     def keep_alive(self) -> None:
         """Tell the transport that the training loop is making progress between two steps."""
         session = self.loop.session
         if session and session.transport:
             session.transport.publish(session.state)
+        if self.loop.activity:
+            self.loop.activity.mark()
 
     def progress(self, step: int) -> int:
         return self.loop.clock.progress(step)

@@ -56,11 +56,14 @@ class PendingSync:
         offered: On the gateway, completes when the transport has the payload and ``finite`` is known.
         report, resets: On the gateway, the delta's norm and ``DeltaGuard.resets`` when it was sent.
         withheld: Whether the guard keeps the island's progress out of the slot.
+        is_empty: Whether it has no delta, because the fragment's previous one has carried an outage. Its ``sent`` is the
+            anchor, so that a result keeps all of the island's progress.
         vouched: ``Verdict.vouched`` when it was sent.
         sent: With ``semi_sync.apply = "rebase"``, the fragment as it was sent. A withheld sync has none.
         stored: ``sent`` as a flat tensor, once it is gathered for a checkpoint. Empty except on the gateway.
         withdrawn: Whether the sync is kept only in case the run has merged it despite a stop.
         polled_s, late_s: On the gateway, the wait for the outcome, and the part of it before each island had sent.
+        awaited_at: On the gateway, the ``time.monotonic()`` at which the island first asked for the outcome.
     """
 
     slot: int
@@ -75,12 +78,14 @@ class PendingSync:
     report: DeltaReport | None = field(default=None, compare=False)
     resets: int = 0
     withheld: bool = False
+    is_empty: bool = False
     vouched: bool = False
     sent: OverdueSnapshot | None = field(default=None, compare=False)
     stored: torch.Tensor | None = field(default=None, compare=False)
     withdrawn: bool = False
     polled_s: float = field(default=0.0, compare=False)
     late_s: dict[int, float] = field(default_factory=dict, compare=False)
+    awaited_at: float | None = field(default=None, compare=False)
 
     @property
     def snapshot(self) -> OverdueSnapshot | None:

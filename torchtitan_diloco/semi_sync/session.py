@@ -11,6 +11,8 @@ from typing import Any, TypeVar
 import torch
 
 from torchtitan_diloco.errors import Absent, Resumable, RunEnded, unwritable
+from torchtitan_diloco.exchange.activity import Activity
+from torchtitan_diloco.exchange.gloo.marker import folder_id
 from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import (
@@ -67,17 +69,20 @@ class Session:
     Attributes:
         outer: None until the state is restored or bootstrapped.
         transport: None while the island is not a member.
+        activity: None if the run waits for every result.
         rejoins: How often this process has entered the run again.
         recipients: The islands that took part in the latest committed slot. None if this island has loaded its result.
     """
 
     def __init__(
-        self, setup: Setup, fragments: Sequence[Fragment], wire: Compressor, account: TokenAccount
-    ) -> None:
+        self, setup: Setup, fragments: Sequence[Fragment], wire: Compressor, account: TokenAccount,
+        activity: Activity | None = None,
+    ) -> None:  # fmt: skip
         self._setup = setup
         self._fragments = fragments
         self._account = account
         self.wire = wire
+        self.activity = activity
         self.guard = DeltaGuard(setup.config.guard, setup.trace, len(fragments), setup.judges_loss)
         self.outer: OuterState | None = None
         self.transport: Transport | None = None
@@ -133,6 +138,7 @@ class Session:
         setup = self._setup
         self.transport = setup.make_transport(self.wire.merge)
         self.transport.awake = setup.group.awake
+        self.transport.activity = self.activity
         if isinstance(self.transport, HubTransport):
             self.transport.early_download = setup.early_download
         self.rejoins += 1
@@ -158,6 +164,8 @@ class Session:
             MembershipFile(setup.trace.folder).clear()
         if hello.lost_checkpoints:
             self._require_latest_model(hello.lost_checkpoints)
+        if self.activity:
+            self.activity.enter(is_late=joined.late)
         return replace(joined, new_member=True)
 
     def _hello(self, clock: SlotClock, step: int, *, finished: bool, was_member: bool) -> Hello:
@@ -181,6 +189,7 @@ class Session:
             was_member=was_member,
             pack_record=setup.pack_record,
             folder=setup.trace.folder,
+            folder_id=folder_id(setup.trace.folder),
             checkpoints=setup.checkpoints,
             site=setup.site,
             together=setup.starts_together and not self.rejoins,
@@ -268,6 +277,8 @@ class Session:
         """
         outer = self.state
         before = self.state.describe()
+        # The island may be about to lose the steps that it has trained ahead, so no peer must skip to them.
+        outage = self.activity.suspend_outage() if self.activity else None
         poll_join = self.start(join_preserving_fork, enter, step, outer, checkpoint, self._setup.trace)
 
         def poll() -> Loaded | None:
@@ -282,7 +293,10 @@ class Session:
             # A member still gets the outcomes of its open slots. A new member gets none of its earlier ones.
             missed = math.inf if joined.new_member else outer.slot
             counted = self._account.reconcile(outer, joined.receipts, missed)
-            return joined, find_change(outer, before, sent, restart_all, counted)
+            change = find_change(outer, before, sent, restart_all, counted)
+            if self.activity and outage and not change.replaced:
+                self.activity.outage = outage
+            return joined, change
 
         return poll
 

@@ -7,7 +7,7 @@ StreamingGateway.poll      6. commit
 
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from concurrent.futures import wait
 from dataclasses import dataclass, replace
 from typing import Any
@@ -19,6 +19,7 @@ from torchtitan_diloco.island.data_path import Gather, gathered
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.outer.outage import Outage, latest
 from torchtitan_diloco.outer.outcome import IDLE, Failure
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.sharded import map_parts
@@ -48,7 +49,8 @@ class OutgoingDelta:
     the training thread reads only once ``flight.offered`` is done.
 
     Attributes:
-        subtract: Collects the ranks' shards, and sets up the anchor minus those. ``DiLoCo.send`` defines it.
+        subtract: Collects the ranks' shards, and sets up the anchor minus those. ``DiLoCo.send`` defines it. None if
+            the sync is empty.
         moments: Collect the ranks' shards of the optimizer moments.
         outer_step: Computes the new anchor from the merged delta. The transport holds it until the slot ends, so it must
             not refer to the delta's buffers.
@@ -57,7 +59,7 @@ class OutgoingDelta:
     flight: PendingSync
     header: Header
     anchor: torch.Tensor
-    subtract: Subtract
+    subtract: Subtract | None
     moments: Mapping[str, Gather]
     outer_step: OuterStep
     wire: Compressor
@@ -68,7 +70,7 @@ class OutgoingDelta:
         flight = self.flight
         index = flight.fragment
 
-        if flight.withheld:
+        if flight.withheld or self.subtract is None:
             payload = self._withhold()
         else:
             # 1. Set up the subtraction, which the encoder runs tile by tile in ``PseudoGradient.read``.
@@ -94,7 +96,8 @@ class OutgoingDelta:
     def _withhold(self) -> torch.Tensor:
         flight = self.flight
         # The other ranks send their shards in any case, so the gateway has to receive them.
-        self.subtract(self.anchor)
+        if self.subtract is not None:
+            self.subtract(self.anchor)
         for gather in self.moments.values():
             gather()
         flight.report = self.guard.report(flight.fragment, 0.0, 0, self.header.version, [self.anchor])
@@ -119,7 +122,7 @@ class StreamingGateway:
         assert self._session.transport is not None
         return self._session.transport
 
-    def offer(self, flight: PendingSync, subtract: Subtract, moments: Mapping[str, Gather]) -> None:
+    def offer(self, flight: PendingSync, subtract: Subtract | None, moments: Mapping[str, Gather]) -> None:
         """Write the header now, and leave the rest to the data path. Fills in the gateway's fields of ``flight``."""
         loop = self._loop
         slot = flight.slot
@@ -134,7 +137,9 @@ class StreamingGateway:
             # A slot that reassigns the shards skips the samples of an unusable delta. Otherwise a later header does.
             steps = max(1, header.steps) if loop.data.reassigns else 0
             header = replace(header, steps=steps, tokens=0, finite=not steps)
-        is_permanent = not (loop.data.reassigns or flight.withheld)
+        elif flight.is_empty:
+            header = replace(header, steps=0, tokens=0)
+        is_permanent = not (loop.data.reassigns or flight.withheld or flight.is_empty)
         loop.token_account.send(index, slot, header.tokens, header.positions if is_permanent else None)
         outgoing = OutgoingDelta(
             flight=flight,
@@ -151,19 +156,22 @@ class StreamingGateway:
         flight.version = header.version
         flight.offered = loop.data_path.submit(outgoing.send)
 
-    def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
+    def poll(self, flight: PendingSync, step: int, patient: bool) -> Outcome | None:
         """Wait briefly for the slot's outcome, apply it to the outer state and return it; return None while it is unknown.
 
-        Unless ``patient``, return an "open" outcome immediately when the transport is cut off.
+        Unless ``patient``, return an "open" outcome immediately if the island should train on from ``step``.
         """
         outer = self._session.state
         index = flight.fragment
+        if self._loop.activity:
+            self._loop.activity.mark()
         if not wait([flight.offered], POLL_S).done:
             return None
         flight.offered.result()  # raises the data path's error
-        cut_off = not patient and self.transport.is_cut_off
+        is_stuck = not patient and self._is_stuck(flight)
+        trains_on = is_stuck or (not patient and self._is_backlog(flight, step))
         # Short waits come first, so that short stalls have a cause too.
-        timeout_s = 0.0 if cut_off else min(POLL_S, max(FIRST_POLL_S, flight.polled_s / 4))
+        timeout_s = 0.0 if trains_on else min(POLL_S, max(FIRST_POLL_S, flight.polled_s / 4))
         try:
             if self._session.must_rejoin():
                 raise LineageSuperseded("the run is rolled back")
@@ -173,7 +181,9 @@ class StreamingGateway:
             return Outcome(flight.slot, "behind", reason=str(reason))
         if outcome is None:
             self._count_wait(flight, timeout_s)
-            return Outcome(flight.slot, "open") if cut_off else None
+            if is_stuck:
+                self._note_stuck(flight, step)
+            return Outcome(flight.slot, "open") if trains_on else None
         if outcome.status == "committed" and outer.states[index].version != flight.version:
             # A heal has replaced the anchor from which this result was computed.
             outcome = replace(outcome, status="behind", reason="taken from another island meanwhile")
@@ -185,6 +195,33 @@ class StreamingGateway:
         # The outcome is broadcast, and the anchor reaches the ranks through the data path instead.
         return replace(outcome, advance=None)
 
+    def _is_stuck(self, flight: PendingSync) -> bool:
+        if flight.awaited_at is None:
+            flight.awaited_at = time.monotonic()
+        waited_s = time.monotonic() - flight.awaited_at
+        return self.transport.is_cut_off or bool(self._loop.activity and self.transport.is_stuck(waited_s))
+
+    def _is_backlog(self, flight: PendingSync, step: int) -> bool:
+        clock = self._loop.clock
+        due = clock.progress(flight.apply_at)
+        return self.follow_outage().is_backlog(due, clock.progress(step), clock.every(flight.slot))
+
+    def follow_outage(self, own: Outage | None = None) -> Outage:
+        """Return the latest outage that this island or a peer knows of, including the island's ``own``."""
+        activity = self._loop.activity
+        if activity is None:
+            return Outage()
+        activity.outage = latest([activity.outage, own or Outage(), self.transport.outage_of_peers()])
+        return activity.outage
+
+    def _note_stuck(self, flight: PendingSync, step: int) -> None:
+        self.follow_outage(Outage(stuck_at=self._loop.clock.progress(step)))
+        if time.monotonic() - self._reminded >= REMIND_S:
+            self._reminded = time.monotonic()
+            if waiting := self.transport.waiting():
+                report_waiting(self._setup.trace, waiting)
+            logger.warning("training continues without the result of slot %d until it arrives", flight.slot)
+
     def _commit(self, flight: PendingSync, outcome: Outcome) -> None:
         """6. Make the outer step's result the fragment's state, or pass a slot that has failed."""
         outer = self._session.state
@@ -194,6 +231,8 @@ class StreamingGateway:
         # A fragment with a snapshot may keep its residual, and only the heal shows whether its delta was merged.
         if not (outcome.status == "behind" and flight.snapshot):
             self._session.wire.settle(index, flight.slot, committed=committed, counted=counted)
+        if counted and self._loop.activity:
+            self._loop.activity.excluded_at = None
         parent = outer.lineage
         positions = outer.committed_positions()
         outcome.apply(outer, index)
@@ -241,13 +280,3 @@ class StreamingGateway:
             **round_fields(flight.report),
             **fields,
         )
-
-    def warn_of_outage(self, slots: Sequence[int]) -> None:
-        if time.monotonic() - self._reminded >= REMIND_S:
-            self._reminded = time.monotonic()
-            if waiting := self.transport.waiting():
-                report_waiting(self._setup.trace, waiting)
-            logger.warning(
-                "training continues without the result of slot %s until it arrives",
-                ", ".join(map(str, slots)),
-            )

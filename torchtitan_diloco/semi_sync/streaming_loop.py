@@ -3,6 +3,7 @@
 A sync is prepared, awaited, and then finalized, healed or withdrawn.
 """
 
+import math
 from collections import deque
 from dataclasses import replace
 
@@ -10,7 +11,8 @@ import torch
 
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.observe.token_counts import Cause
-from torchtitan_diloco.outer.slots import IDLE_STRIDES, LATE_STEPS, stride
+from torchtitan_diloco.outer.outage import Outage
+from torchtitan_diloco.outer.slots import IDLE_STRIDES, LATE_STEPS, slots_in_flight, stride
 from torchtitan_diloco.semi_sync.base import log_skipped_steps
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.entry.ranks import Entry
@@ -127,22 +129,52 @@ class StreamingLoop:
         self.pace = PaceKeeper(loop.session_calls) if setup.config.keep_pace else None
         self.rebases = setup.config.keeps_overlap and setup.config.trains_during_slots
         self.withdrawn = False
+        self._sent_late: dict[
+            int, int
+        ] = {}  # by fragment: the step of its latest send that was past its due step
 
     def keep_up(self, step: int) -> int:
         """Return the step to continue from. Skipped steps do not count towards the merge weight.
 
-        An island skips ahead if it joined while the others were training. With ``semi_sync.keep_pace``, it also skips the
-        steps that the fastest island has made meanwhile.
+        An island skips ahead if it joined or stalled while the others were training. With ``semi_sync.keep_pace``, it also
+        skips the steps that the fastest island has made meanwhile.
         """
         loop = self._loop
         if (step_s := loop.catch_up.step_time()) is not None:
-            step = self._entry.skip_ahead(step, step_s)
-        if self.pace is None:
-            return step
-        # The others cannot get far past a slot that this island has yet to send, except during an outage of the hub.
+            step = self._entry.skip_ahead(step, step_s, "it joined while the other islands were training")
+        if self.pace is not None:
+            step = self._follow_fastest(self.pace, step)
+        if loop.trains_through_faults:
+            step = self._follow_outage(step)
+        return step
+
+    def _follow_fastest(self, pace: PaceKeeper, step: int) -> int:
+        loop = self._loop
+        # The others cannot get far past a slot that this island has yet to send, except during an outage.
         is_outage = any(flight.overdue for flight in loop.flights)
         limit = loop.clock.last_step if is_outage else loop.clock.due(loop.next_slot)
-        reached = self.pace.end_step(step, limit)
+        return self._skip_to(step, pace.end_step(step, limit))
+
+    def _follow_outage(self, step: int) -> int:
+        """Skip the steps that other islands have trained meanwhile. They would otherwise wait for those at a later slot."""
+        loop = self._loop
+        is_overdue = any(flight.overdue for flight in loop.flights)
+
+        def follow(gateway: StreamingGateway) -> tuple[int, float]:
+            assert loop.activity is not None
+            loop.activity.interval = loop.own_interval(loop.next_slot)
+            outage = gateway.follow_outage(Outage(passed=loop.clock.progress(step)) if is_overdue else None)
+            return outage.passed, loop.activity.step_s if loop.activity.take_stall() else 0.0
+
+        passed, stalled_step_s = self._calls.ask(follow)
+        reached = loop.clock.own_step(passed)
+        if stalled_step_s:
+            reason = "it stalled while the other islands were training"
+            reached = max(reached, self._entry.skip_ahead(step, stalled_step_s, reason))
+        return self._skip_to(step, reached) if reached > step else step
+
+    def _skip_to(self, step: int, reached: int) -> int:
+        loop = self._loop
         loop.loss_guard.skip(reached - step)
         results = sum(self.is_due(flight, reached) for flight in loop.flights)
         if results > max(1, len(loop.fragments) / 2):
@@ -159,10 +191,31 @@ class StreamingLoop:
         fragment = loop.clock.fragment_of(slot)
         if self.withdrawn or any(flight.fragment == fragment for flight in loop.flights):
             return False
+        # Slots that an outage has delayed take no more memory than the others, because they do not all open at once.
+        usual = slots_in_flight(loop.setup.config.overlap, len(loop.fragments), loop.own_interval(slot))
+        is_overdue = loop.trains_through_faults and any(flight.overdue for flight in loop.flights)
+        if is_overdue and len(loop.flights) >= usual:
+            return False
         if loop.flights and not loop.data.may_send_ahead(loop.outer):
             return False
         self.withdrawn = loop.group.any(loop.setup.drain.is_set(exchange=True))
         return not self.withdrawn
+
+    def is_carried(self, slot: int) -> bool:
+        """Return whether the fragment's previous delta was sent so late that it has most of this slot's steps.
+
+        The first delta after an outage carries all of it. The slots that the island has passed meanwhile stay empty, or
+        each would take a whole transfer and an outer step for a few inner steps.
+        """
+        loop = self._loop
+        sent_at = self._sent_late.get(loop.clock.fragment_of(slot), -math.inf)
+        is_final = slot + len(loop.fragments) >= loop.clock.slots
+        return loop.clock.due(slot) < sent_at + loop.own_interval(slot) / 2 and not is_final
+
+    def note_send(self, slot: int, step: int) -> None:
+        loop = self._loop
+        if loop.trains_through_faults and step > loop.clock.due(slot):
+            self._sent_late[loop.clock.fragment_of(slot)] = step
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True) -> Verdict:
         """Judge the loss as ``Corrections`` does, and keep progress that is withheld at the end out of the final weights."""
@@ -179,15 +232,14 @@ class StreamingLoop:
         next_slot_of_fragment = flight.slot + len(self._loop.fragments)
         return flight.apply_at <= step or self._loop.clock.reached(step) > next_slot_of_fragment
 
-    def await_result(self, flight: PendingSync, at_once: bool) -> Outcome:
+    def await_result(self, flight: PendingSync, step: int, at_once: bool) -> Outcome:
         """Wait for a slot's outcome. During an outage it is "open", unless training cannot or need not continue."""
         if flight.landed:
             return Outcome(flight.slot, "committed")
-        # If the slot reassigns shards, training past it would read samples that go to other islands.
-        patient = self._loop.has_trained_enough() or at_once or self._loop.data.reassigns
+        patient = self._loop.has_trained_enough() or at_once or self._loop.data.awaits_shards
 
         def poll() -> tuple[Outcome, bool] | None:
-            outcome = self._calls.target.poll(flight, patient)
+            outcome = self._calls.target.poll(flight, step, patient)
             return None if outcome is None else (outcome, flight.finite)
 
         # All ranks also learn whether the gateway has found the delta finite.
@@ -199,7 +251,7 @@ class StreamingLoop:
         return outcome
 
     def snapshot_overdue(self, step: int) -> None:
-        """Keep training while the results due after ``step`` are unreachable (``Transport.is_cut_off``).
+        """Keep training while the results due after ``step`` are held up by an outage.
 
         Their fragments are not sent again until the results arrive. The progress since the snapshot is then added on top.
         """
@@ -207,8 +259,6 @@ class StreamingLoop:
         for flight in due:
             if flight.overdue is None:
                 flight.overdue = flight.sent or self._snapshot(flight.fragment)
-        if self.gateway:
-            self.gateway.warn_of_outage([flight.slot for flight in due])
 
     def _snapshot(self, index: int) -> OverdueSnapshot:
         loop = self._loop
@@ -225,6 +275,7 @@ class StreamingLoop:
             return session.state.slot <= flight.slot and session.rejoins == rejoins
 
         step = self._entry.heal(step, settled=[flight])
+        self._sent_late = {}
         if loop.session:
             loop.session.abandon(flight)
         if self._entry.situation is Situation.ROLLED_BACK:
@@ -242,7 +293,7 @@ class StreamingLoop:
         """Account for an outcome that the weights have followed, and reset the island if its delta was unusable."""
         loop = self._loop
         # Only a slot that had work to merge counts towards semi_sync.max_failed_slots.
-        had_work = loop.counters.steps[flight.fragment] > 0 and not flight.withheld
+        had_work = loop.counters.steps[flight.fragment] > 0 and not (flight.withheld or flight.is_empty)
         rejected = self._is_rejected(outcome)
         if outcome.status == "committed":
             self._account_for_commit(flight, outcome)
@@ -309,7 +360,7 @@ class StreamingLoop:
         """
         if self.gateway:
             self.gateway.withdraw()
-        outcome = self.await_result(flight, at_once=True)
+        outcome = self.await_result(flight, step, at_once=True)
         if outcome.status == "behind":  # heal after the restart
             outcome = replace(outcome, status="withdrawn")
             if self._loop.session:

@@ -144,6 +144,8 @@ class IslandPaths(_Folder):
     # The island's place in the run
     lease = Entry("lease.json")
     """Names the incarnation that uses the folder."""
+    identity = Entry("identity")
+    """A random word by which the other islands and the hub recognize the next job in this folder."""
     membership = Entry("membership.json")
     """With a Lighthouse, the islands that this one has last trained with."""
     heard = Entry("heard.json")

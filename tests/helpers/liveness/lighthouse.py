@@ -19,6 +19,7 @@ from greenlet import getcurrent
 from harness.clock import Condition, ProcessClock
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.exchange.gloo.connection import PauseDetector
 from torchtitan_diloco.net import marks
 from torchtitan_diloco.net.chunks import Unreachable
 
@@ -113,7 +114,8 @@ class Client(nullcontext):
 
     def _connect(self, seconds=LATENCY_S, error=httpx.ConnectError):
         self.network.clock.sleep(seconds)
-        if not self.network.reaches(here(), self.server.process.island):
+        is_frozen = self.server.process.frozen and not self.server.process.killed
+        if is_frozen or not self.network.reaches(here(), self.server.process.island):
             self.network.clock.sleep(self.timeout_s)
             raise error("timed out")
         if self.server.is_closed or self.server.process.killed:
@@ -280,10 +282,7 @@ class GlooNetwork:
             queue=SimpleNamespace(SimpleQueue=partial(Queue, clock), Empty=queue.Empty),
             TICK_S=3.0,
         )
-        patch(
-            GLOO + "connection",
-            PauseDetector=lambda *_, **__: SimpleNamespace(start=bool, stop=bool, stopped=bool),
-        )
+        patch(GLOO + "connection", PauseDetector=partial(PauseDetector, clock=clock.monotonic), TICK_S=3.0)
         patch("semi_sync.session", POLL_S=2.0)
         # Rarer polls save time.
         patch("semi_sync.streaming_gateway", POLL_S=2.0)

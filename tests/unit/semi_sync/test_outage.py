@@ -153,7 +153,7 @@ def test_an_overdue_slot_that_no_heal_settles_can_be_encoded_again(then, hub, tm
     monkeypatch.setattr(TurnsTransport, "offer", lambda *_: None)
     if then == "retry":
         method.syncs.retry_s = 0
-        method.settle(method.syncs.await_result(method.loop.flights[0], at_once=True), 14, 0.0)
+        method.settle(method.syncs.await_result(method.loop.flights[0], 14, at_once=True), 14, 0.0)
     else:
         method.pause()
         method.send(2)

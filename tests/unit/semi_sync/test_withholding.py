@@ -239,8 +239,8 @@ def test_a_slot_that_is_sent_again_after_a_heal_is_judged_again(fleet_of, monkey
         if len(sends) == 3:
             raise Resumable("the test has seen the slot again")
 
-    def behind_once(self, flight, at_once):
-        return Outcome(1, "behind") if len(sends) == 2 else await_result(self, flight, at_once)
+    def behind_once(self, flight, step, at_once):
+        return Outcome(1, "behind") if len(sends) == 2 else await_result(self, flight, step, at_once)
 
     monkeypatch.setattr(DiLoCo, "send", recording)
     monkeypatch.setattr(StreamingLoop, "await_result", behind_once)

@@ -421,6 +421,10 @@ class SemiSyncConfig:
         """Whether steps can follow a send before its result: in the overlap, or after a slower island's early send."""
         return self.overlap > 0 or (self.keep_pace and self.fragment_count > 1)
 
+    def trains_through_faults(self, *, is_elastic: bool) -> bool:
+        """Whether islands train on while a peer holds up a slot. Other runs wait, which keeps them repeatable."""
+        return not self.traits.hub_clock and (self.keep_pace or is_elastic)
+
     @property
     def keeps_overlap(self) -> bool:
         """Whether the steps trained between a send and its result reach the model."""

@@ -8,6 +8,7 @@ from typing import Protocol
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.activity import Activity
 from torchtitan_diloco.exchange.gloo.control_plane import PeerLinks, must_yield, overdue_island
 from torchtitan_diloco.exchange.gloo.marker import Marker
 from torchtitan_diloco.exchange.gloo.membership import (
@@ -27,6 +28,7 @@ from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.outer.history.lineage import is_superseded
 from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
 from torchtitan_diloco.outer.history.rollback import standing, unpack
+from torchtitan_diloco.outer.outage import Outage, is_hung, latest
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.outer.state import OuterState
@@ -118,10 +120,12 @@ class Connection:
     Attributes:
         membership, primary, marker: Set by ``open``.
         overdue: The islands that have held up this island's slots for too long. The slot exchange sets it.
-        pace: See ``Note``. The transport sets it.
+        awaited: See ``Note``. The slot exchange sets it.
+        pace, activity: See ``Note``. The transport sets them.
         last_received: Returns ``Rendezvous.last_received``. The state transfer sets it.
         excluded: Why this island has left the running islands and must join again, or "".
-        is_overdue: Whether that is because of a slot that was held up for too long.
+        is_overdue: Whether that is because a slot was held up for ``island.unmerged_timeout_s``.
+        is_hung: Whether it is because the training loop has stalled while peers waited for it.
         known: Islands that have been members.
         superseded: Peers continue from a lineage that takes precedence over this island's.
     """
@@ -151,9 +155,12 @@ class Connection:
         self.links = PeerLinks(cut_s, key, lambda: self.membership.describe(), self._on_message)
         self.overdue: tuple[int, ...] = ()
         self.last_received: Callable[[], float] = lambda: float("-inf")
+        self.awaited: tuple[int, ...] = ()
         self.pace: Pace | None = None
+        self.activity: Activity | None = None
         self.excluded = ""
         self.is_overdue = False
+        self.is_hung = False
         self._non_primary_since: float | None = None
         self._gaps_when_complete = -1  # ``Membership.gaps`` at the latest view that included all members
         self._also_offline: set[int] = set()  # peers that have lost the Lighthouse too since that view
@@ -180,6 +187,7 @@ class Connection:
             on_return=self._on_reconnect,
             awake=self._may_send_heartbeats,
             note=self._note,
+            folder_id=hello.folder_id,
         )
         self.marker = Marker(hello, self.membership, self.primary)
         if state is not None:
@@ -247,6 +255,12 @@ class Connection:
         notes = [p.note for p in self.membership.peers if p.member in others]
         return min((note.pace for note in notes if note and note.pace), default=None)
 
+    def outage_of_peers(self) -> Outage:
+        """Leave out a peer that has trained on while the run went on without it, because its steps will be dropped."""
+        peers = [p for p in self.links.peers() if p.phase == "ready" and p.generation == self._generation]
+        notes = [p.note for p in peers if p.tokens_total >= self._held[1]]
+        return latest(note.activity.outage for note in notes if note and note.activity)
+
     def behind(self, expected: Iterable[int]) -> list[int]:
         """Return the islands that are absent or behind this one and have not announced their departure.
 
@@ -308,15 +322,28 @@ class Connection:
         return replace(
             note,
             is_offline=is_offline,
-            is_downloading=time.monotonic() - self.last_received() < DOWNLOAD_S,
+            is_downloading=self._is_downloading(),
             silent=self.links.silent(),
             overdue=self.overdue,
             pace=self.pace,
+            activity=self.activity.report() if self.activity else None,
+            awaited=self.awaited,
             origin=self.marker.origin,
             is_new=self.marker.is_new,
             reach=self.marker.reach() if self.membership.phase in WAITING else 0,
             defaults=self._announced_defaults(),
         )
+
+    def _is_downloading(self) -> bool:
+        return time.monotonic() - self.last_received() < DOWNLOAD_S
+
+    def _has_hung(self, peers: list[Peer]) -> bool:
+        """Whether this island's training loop has kept its peers from merging for too long."""
+        if self.activity is None or self._is_downloading():
+            return False
+        notes = [p.note for p in peers if p.phase == "ready" and p.note]
+        waiting = [note.activity for note in notes if note.activity and self._me.island in note.awaited]
+        return is_hung(self.activity.idle_s, waiting, self.config.heartbeat_timeout_s)
 
     def _on_message(self, peer: Peer) -> None:
         self.primary.on_message(peer)
@@ -366,6 +393,9 @@ class Connection:
         elif overdue_island(peers) == self._me.island:
             self.is_overdue = True
             self.excluded = "it has hung, or the ports that gloo needs are closed at this site or at a peer"
+        elif self._has_hung(peers):
+            self.is_hung = True
+            self.excluded = "its training has stalled, and the other islands have gone on without it"
         if self.excluded:
             self.membership.update(phase="joining")
 

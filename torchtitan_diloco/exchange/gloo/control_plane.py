@@ -9,6 +9,7 @@ The probes find cut routes between gateways. The Lighthouse cannot see those, be
 import asyncio
 import json
 import logging
+import math
 import queue
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
@@ -51,6 +52,7 @@ MESSAGE_LIMIT = 1 << 20  # bytes; a header names every stream the island has rea
 PEER_TIMEOUT_S = 10.0  # one request to a peer
 BUSY_S = 5.0  # timeout for a query to the exchange thread
 PROBE_S = 2.0  # between two probes of a peer
+WATCH_S = 0.5  # the same while a due slot waits for that peer
 IDLE_S = 60.0
 """How long an unused connection to a peer is kept: a new one costs a slot a round trip, but firewalls forget old ones."""
 STREAMS = 4  # connections for a state download
@@ -404,9 +406,18 @@ def _gateway_client(url: str, ticket: str, timeout_s: float) -> PeerClient:
 
 @dataclass(slots=True)
 class _Link:
-    """The route to one peer. ``silent_s`` is the time for which probes have failed."""
+    """The route to one peer.
+
+    Attributes:
+        peer: Its latest description in a probe of either side, or else the one in the view that first had it.
+        heard_at: The ``time.monotonic()`` of that probe.
+        wake: Ends the pause between two probes.
+        silent_s: The time for which probes have failed.
+    """
 
     peer: Peer
+    wake: threading.Event
+    heard_at: float = -math.inf
     has_answered: bool = False
     silent_s: float = 0.0
 
@@ -432,6 +443,7 @@ class PeerLinks:
         self._on_message = on_message
         self._links: dict[Member, _Link] = {}  # replaced as a whole, because other threads read it
         self._probed_by: set[Member] = set()
+        self._watched: Collection[int] = ()
         self._stop = threading.Event()
 
     def follow(self, others: Sequence[Peer]) -> None:
@@ -439,7 +451,8 @@ class PeerLinks:
         # An incarnation that joins again with the run's defaults has a new port.
         urls = {p.url for p in others}
         before = {member: link for member, link in self._links.items() if link.peer.url in urls}
-        self._links = {p.member: before.get(p.member) or _Link(p) for p in others if p.phase not in GONE}
+        present = [p for p in others if p.phase not in GONE]
+        self._links = {p.member: before.get(p.member) or _Link(p, threading.Event()) for p in present}
         for member in sorted(self._links.keys() - before.keys()):
             start_thread(
                 "probe", self._probe, self._links[member], on_failure=end_training_unless(self._stop.is_set)
@@ -448,8 +461,29 @@ class PeerLinks:
     def answer(self, peer: Peer) -> Peer:
         """Answer a peer's probe."""
         self._probed_by.add(peer.member)
-        self._on_message(peer)
+        self._receive(peer)
         return self._describe()
+
+    def watch(self, islands: Collection[int]) -> None:
+        """Probe these islands often enough to tell within seconds whether they have stalled."""
+        added = set(islands) - set(self._watched)
+        self._watched = islands
+        for member, link in self._links.items():
+            if member.island in added:
+                link.wake.set()
+
+    def stalled_s(self, island: int, *, needs_steps: bool) -> float:
+        """Return the seconds since an island was last heard of, or with ``needs_steps``, was last known to train."""
+        link = next((link for member, link in self._links.items() if member.island == island), None)
+        if link is None:
+            return math.inf
+        activity = link.peer.note and link.peer.note.activity
+        idle_s = activity.idle_s if activity and needs_steps else 0.0
+        return time.monotonic() - link.heard_at + idle_s
+
+    def peers(self) -> list[Peer]:
+        """Return the peers as they have last described themselves. Unlike a view, that needs no quorum."""
+        return [link.peer for link in self._links.values()]
 
     def silent(self) -> dict[int, float]:
         """Return the islands that do not answer, each with its silence as a share of the timeout."""
@@ -480,24 +514,35 @@ class PeerLinks:
 
     def close(self) -> None:
         self._stop.set()
+        for link in self._links.values():
+            link.wake.set()
 
     def _exchange(self, client: PeerClient) -> None:
-        self._on_message(client.probe(self._describe()))
+        self._receive(client.probe(self._describe()))
+
+    def _receive(self, peer: Peer) -> None:
+        link = self._links.get(peer.member)
+        if link is not None and link.peer.url == peer.url:
+            link.peer = peer
+            link.heard_at = time.monotonic()
+        self._on_message(peer)
 
     def _probe(self, link: _Link) -> None:
         peer = link.peer
         with PeerClient(peer.url, self._key.ticket(peer.run_id, peer.member), PEER_TIMEOUT_S) as client:
             while self._links.get(peer.member) is link and not self._stop.is_set():
                 began = time.monotonic()
+                pause_s = WATCH_S if peer.island in self._watched else PROBE_S
                 try:
                     self._exchange(client)
                 except (httpx.HTTPError, ValueError):
                     # The limit leaves out a stall of this process.
-                    link.silent_s += min(time.monotonic() - began, PEER_TIMEOUT_S) + PROBE_S
+                    link.silent_s += min(time.monotonic() - began, PEER_TIMEOUT_S) + pause_s
                 else:
                     link.has_answered = True
                     link.silent_s = 0.0
-                self._stop.wait(PROBE_S)
+                link.wake.wait(pause_s)
+                link.wake.clear()
 
     def forget_silence(self) -> None:
         """Start the timeouts again after this island was offline, which says nothing about its peers."""

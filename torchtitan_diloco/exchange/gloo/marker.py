@@ -1,6 +1,7 @@
 """Write an island's marks at the Lighthouse, and read those of its run. ``net.marks`` explains what they are."""
 
 import os
+import secrets
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
@@ -45,8 +46,10 @@ from torchtitan_diloco.outer.history.lineage import (
 )
 from torchtitan_diloco.outer.history.rollback import Rollback, united, unpack
 from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.store.migrations.records import marks_from_numbers
 from torchtitan_diloco.store.rollbacks import News, read_news, store_news
+from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.util.runtime import time
 
 _HOST = "host "
@@ -303,6 +306,19 @@ def place_of(folder: Path | None) -> str:
         return f"{cluster}:{path}"
     # Each Slurm job may run on another node.
     return path if "SLURM_JOB_ID" in os.environ else f"{_HOST}{socket.gethostname()}:{path}"
+
+
+def folder_id(folder: Path | None) -> str:
+    """Return ``Hello.folder_id``. A copy of the folder gets another id, and so does a new folder at the same place."""
+    if folder is None:
+        return ""
+    file = IslandPaths(folder).identity
+    try:
+        if not file.exists():
+            write_whole(file, [secrets.token_hex(16).encode()])
+        return name_digest(f"{place_of(folder)} {file.read_bytes().hex()}")
+    except OSError:  # without an id, the island only joins more slowly
+        return ""
 
 
 def require_own_place(me: Mark, marks: Sequence[Mark], files: MembershipFile, *, was_member: bool) -> None:

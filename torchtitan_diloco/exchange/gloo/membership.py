@@ -12,7 +12,7 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -31,13 +31,14 @@ from torchtitan_diloco.net.tokens import ACCESS_GUIDE, RunKey, is_same_proof
 from torchtitan_diloco.outer.history.lineage import EARLIEST_ORIGIN, Origin, is_replaced
 from torchtitan_diloco.outer.history.membership import RUNNING, SavedMembership
 from torchtitan_diloco.outer.history.rollback import standing, unpack
+from torchtitan_diloco.outer.outage import ActivityReport
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 from torchtitan_diloco.util.versions import torchft_import_failure
 
 if TYPE_CHECKING:
-    from torchft.coordination import LighthouseClient, QuorumMember
+    from torchft.coordination import LighthouseClient, Quorum, QuorumMember
 
 logger = logging.getLogger(__name__)
 
@@ -83,6 +84,8 @@ class Note:
         is_downloading: It is receiving the run's state, so a wait for it is no fault.
         silent: See ``PeerLinks.silent``.
         overdue: The islands that have held up its slots for ``island.unmerged_timeout_s``.
+        activity: See ``Transport.activity``.
+        awaited: The islands whose header its oldest open slot lacks.
         is_saving: A newer membership than ``saved`` is on its way to the disk, and may lack any island that was absent.
         pace: With ``semi_sync.keep_pace``, its step time and its step.
         origin: That of its state.
@@ -104,6 +107,8 @@ class Note:
     is_new: bool = True
     reach: int = 0
     defaults: RunDefaults = field(default_factory=RunDefaults)
+    activity: ActivityReport | None = None
+    awaited: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +153,11 @@ class Peer:
         return standing(self.generation, self.slot)
 
 
+def _start_of(peer: Peer) -> tuple[float, str]:
+    """Orders an island's incarnations."""
+    return peer.started, peer.incarnation
+
+
 def newest(peers: list[Peer]) -> list[Peer]:
     """Select one incarnation per island, sorted by island id.
 
@@ -155,7 +165,7 @@ def newest(peers: list[Peer]) -> list[Peer]:
     became a member in its absence.
     """
     best: dict[int, Peer] = {}
-    for peer in sorted(peers, key=lambda p: (p.started, p.incarnation)):
+    for peer in sorted(peers, key=_start_of):
         before = best.get(peer.island)
         replaces = peer.phase in RUNNING or (before and peer.succeeds == before.incarnation)
         if before is None or before.phase in GONE or replaces:
@@ -221,6 +231,10 @@ def _proof_of(peer: msgspec.Raw, key: RunKey) -> str:
     return key.proof("peer", bytes(peer).decode(errors="replace"))
 
 
+def _is_proven(introduction: Introduction, key: RunKey) -> bool:
+    return is_same_proof(introduction.proof, _proof_of(introduction.peer, key))
+
+
 def _peers_in(introductions: list[Introduction]) -> list[Peer]:
     peers = []
     for each in introductions:
@@ -265,7 +279,12 @@ class Membership:
     A recovered or replaced Lighthouse initially knows no members. For ``hold_s``, views that lack previous members are
     ignored; otherwise the first requester would continue alone.
 
+    The jobs of one folder share a replica id. A restarted island thus completes the quorum at once, and its peers learn
+    that the earlier process is gone. If that process was only frozen, it may ask again until it finds its folder's lease
+    taken. Views in which it has displaced its successor are ignored.
+
     Args:
+        folder_id: See ``Hello``. Without one, each incarnation is a new replica.
         on_return: Called with the outage duration when the Lighthouse recovers, before the next view.
         awake: Whether the island is running. Nothing is sent to the Lighthouse while it is stalled.
         note: Returns the island's note for the next quorum request.
@@ -297,6 +316,7 @@ class Membership:
         on_return: Callable[[float], None] = lambda seconds: None,
         awake: Callable[[], bool] = lambda: True,
         note: Callable[[], Note | None] = lambda: None,
+        folder_id: str = "",
     ) -> None:
         try:
             from torchft.coordination import LighthouseClient
@@ -305,6 +325,9 @@ class Membership:
         self._client_class = LighthouseClient
         self.address = address
         self._me = me
+        self._replica_id = f"island_{me.island}:{folder_id or me.incarnation}"
+        # By replica id: its latest incarnation, and when a quorum last had that one.
+        self._holders: dict[str, tuple[Peer, float]] = {self._replica_id: (me, time.monotonic())}
         self.key = key
         self._heartbeat_interval_s = heartbeat_interval_s
         self._quorum_interval_s = quorum_interval_s
@@ -366,10 +389,6 @@ class Membership:
 
     def _connect(self) -> "LighthouseClient":
         return self._client_class(self.address, connect_timeout=timedelta(seconds=CONNECT_S))
-
-    @property
-    def _replica_id(self) -> str:
-        return f"island_{self._me.island}:{self._me.incarnation}"
 
     @property
     def phase(self) -> str:
@@ -505,22 +524,50 @@ class Membership:
                 client = None
                 self._stop.wait(0.5)
                 continue
-            present = [each for each in map(_introduction_of, quorum.participants) if each]
-            readable = [each for each in present if each.protocol == PROTOCOL]
-            proven = [each for each in readable if is_same_proof(each.proof, _proof_of(each.peer, self.key))]
-            peers = _peers_in(proven)
-            # The id grows by one with each change of the participants.
-            has_missed_quorum = int(quorum.quorum_id) > self._quorum[0] + 1
-            self.gaps += has_missed_quorum
-            self.view_gaps = gaps + has_missed_quorum
-            replicas = frozenset(p.replica_id for p in quorum.participants)
-            if self._is_believed(int(quorum.quorum_id), replicas, peers):
-                self._see_other_tokens(_peers_in([each for each in readable if each not in proven]))
-                self._see(peers, [each for each in present if each.protocol != PROTOCOL])
+            self._read(quorum, gaps)
             # Joining islands wait for the members' next quorum request.
             is_awaited = self._me.phase == "ready" and any(p.phase == "joining" for p in self.peers)
             self._kick.wait(self._quorum_interval_s / 4 if is_awaited else self._quorum_interval_s)
             self._kick.clear()
+
+    def _read(self, quorum: "Quorum", gaps: int) -> None:
+        """Make a quorum the current view, unless it cannot be trusted. ``gaps`` is their number before the request."""
+        present = {p.replica_id: each for p in quorum.participants if (each := _introduction_of(p))}
+        readable = {replica: each for replica, each in present.items() if each.protocol == PROTOCOL}
+        unproven = [each for each in readable.values() if not _is_proven(each, self.key)]
+        proven = {
+            replica: peer
+            for replica, each in readable.items()
+            if each not in unproven
+            for peer in _peers_in([each])
+        }
+        peers = list(proven.values())
+        # The id grows by one with each change of the participants.
+        has_missed_quorum = int(quorum.quorum_id) > self._quorum[0] + 1
+        self.gaps += has_missed_quorum
+        self.view_gaps = gaps + has_missed_quorum
+        replicas = frozenset(p.replica_id for p in quorum.participants)
+        if self._is_believed(int(quorum.quorum_id), replicas, peers) and self._follow_holders(proven):
+            self._see_other_tokens(_peers_in(unproven))
+            self._see(peers, [each for each in present.values() if each.protocol != PROTOCOL])
+
+    def _follow_holders(self, by_replica: Mapping[str, Peer]) -> bool:
+        """Note which incarnation holds each replica id. Return False if one has displaced its successor.
+
+        That verdict lapses after ``hold_s``, because the clock of the successor's node may be behind.
+        """
+        now = time.monotonic()
+        is_current = True
+        for replica, peer in by_replica.items():
+            holder, seen_at = self._holders.get(replica, (peer, now))
+            if _start_of(peer) < _start_of(holder) and now - seen_at < self.hold_s:
+                is_current = False
+            else:
+                self._holders[replica] = peer, now
+        holder, _ = self._holders[self._replica_id]
+        if _start_of(holder) > _start_of(self._me):
+            self._stop.set()  # further requests would only disturb the successor
+        return is_current
 
     def _is_believed(self, number: int, replicas: frozenset[str], peers: list[Peer]) -> bool:
         """Return False if the quorum may lack members only because they have not reconnected to the Lighthouse yet."""

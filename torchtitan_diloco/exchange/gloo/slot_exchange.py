@@ -6,13 +6,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import torch
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.collectives import first_line
 from torchtitan_diloco.exchange.gloo.connection import Connection
-from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, Outbox
+from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, WATCH_S, Outbox
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 from torchtitan_diloco.exchange.gloo.membership import Peer
 from torchtitan_diloco.exchange.peer.messages import (
@@ -30,6 +31,7 @@ from torchtitan_diloco.exchange.peer.messages import (
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import Hello, Merge, Outcome, Waiting
+from torchtitan_diloco.outer.outage import STUCK_S
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterStep
@@ -38,6 +40,17 @@ from torchtitan_diloco.util.runtime import end_training_unless, start_thread, th
 logger = logging.getLogger(__name__)
 
 TICK_S = 1.0  # retransmission interval
+BLOCKED_S = 10.0
+"""A transfer among live islands is stuck after this long without a byte. On a slow link, one message takes seconds."""
+
+
+class _Wait(NamedTuple):
+    """What the oldest open slot lacks. ``is_interrupted`` means that a transfer has failed or a new epoch is needed."""
+
+    slot: int
+    phase: Phase
+    islands: tuple[int, ...]
+    is_interrupted: bool
 
 
 class SlotExchange:
@@ -56,7 +69,7 @@ class SlotExchange:
     def __init__(self, host: str, config: TransportConfig, merge: Merge, connection: Connection) -> None:
         self._merge = merge
         self._connection = connection
-        self.traffic = Traffic()
+        self.traffic = Traffic(time.monotonic)
         self.data_plane = GlooDataPlane(
             host,
             config.exchange_timeout_s,
@@ -81,6 +94,7 @@ class SlotExchange:
         self.unmerged_timeout_s = 0.0
         self._blocked_at: float | None = None
         self._members: tuple[Member, ...] = ()
+        self._wait: _Wait | None = None
 
     def open(self, hello: Hello, on_outcome: Callable[[Header, Outcome], None]) -> None:
         """Accept events, which queue until ``start``. ``on_outcome`` sees each outcome before ``result`` returns it."""
@@ -129,6 +143,21 @@ class SlotExchange:
     def result(self, slot: int, timeout_s: float) -> Outcome | None:
         self.peek(slot, timeout_s)
         return self._outcomes.pop(slot, None)
+
+    def is_stuck(self, waited_s: float) -> bool:
+        """Implement ``Transport.is_stuck``. A slow link or a slow island that makes progress is no fault."""
+        wait = self._wait
+        links = self._connection.links
+        if wait is None or waited_s < WATCH_S:
+            return False
+        links.watch(wait.islands)
+        quiet_s = self.traffic.quiet_s(wait.slot)
+        if min(waited_s, quiet_s) < STUCK_S:
+            return False
+        if wait.is_interrupted or (wait.phase is Phase.BULK and quiet_s >= BLOCKED_S):
+            return True
+        needs_steps = wait.phase is Phase.HEADERS
+        return any(links.stalled_s(island, needs_steps=needs_steps) >= STUCK_S for island in wait.islands)
 
     def withdraw(self) -> None:
         self._events.put(self._protocol.withdraw)
@@ -239,8 +268,13 @@ class SlotExchange:
         self._count_blocked_time(waited)
         self.confirming = waited is not None and waited[0].confirming
         if waited is None:
+            self._wait = None
+            self._connection.awaited = ()
             return
         offer, islands = waited
+        late = tuple(islands) if offer.phase is Phase.HEADERS else ()
+        self._wait = _Wait(offer.slot, offer.phase, tuple(islands), offer.epoch is None or bool(offer.broken))
+        self._connection.awaited = late
         target = tuple(islands) or "membership"
         before = self.waiting
         since = (
@@ -248,7 +282,6 @@ class SlotExchange:
         )
         peers = self._connection.membership.peers
         addresses = ", ".join(f"island {p.island} is {p.url}" for p in peers if p.island in islands)
-        late = tuple(islands) if offer.phase is Phase.HEADERS else ()
         waiting = Waiting(target, since, f"{offer.phase.value} of slot {offer.slot}", offer.slot, late=late)
         self.waiting = waiting.more(addresses)
 
@@ -273,6 +306,7 @@ class SlotExchange:
 
     def _finish(self, outcome: Outcome) -> None:
         self.waiting = None
+        self._connection.links.watch(())
         if outcome.status != "failed" or outcome.empty:
             self.blocked_s = 0.0
         self.data_plane.settled(outcome.slot)
@@ -302,4 +336,8 @@ class SlotExchange:
             logger.warning("payload transfer of slot %d failed: %s", transfer.attempt[0], reason)
             self._events.put(partial(self._protocol.bulk_failed, transfer.attempt, reason))
         else:
-            self._events.put(partial(self._protocol.bulk_done, transfer.attempt, payloads))
+            self._events.put(partial(self._merge_payloads, transfer.attempt, payloads))
+
+    def _merge_payloads(self, attempt: tuple[int, str], payloads: dict[int, torch.Tensor]) -> list[Effect]:
+        self._wait = None  # the merge of a large model takes seconds
+        return self._protocol.bulk_done(attempt, payloads)

@@ -25,6 +25,7 @@ from torchtitan_diloco.exchange.transport import (
     register_transport,
 )
 from torchtitan_diloco.net.tokens import RunKey
+from torchtitan_diloco.outer.outage import Outage
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import ENDLESS, Pace, SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep
@@ -71,6 +72,7 @@ class GlooTransport(Transport):
         # Peers connect as soon as the Lighthouse lists this island, so it must accept messages and serve its state
         # before the connection opens.
         slots = self._slots
+        self._connection.activity = self.activity
         if self._connection.config.overtake and hello.clock and hello.clock.budget:
             self._clock = hello.clock
         slots.open(hello, self._states.record)
@@ -125,6 +127,12 @@ class GlooTransport(Transport):
     def fastest_peer(self, step_s: float) -> Pace | None:
         self._step_s = step_s
         return self._connection.fastest_peer()
+
+    def is_stuck(self, waited_s: float) -> bool:
+        return self._slots.is_stuck(waited_s)
+
+    def outage_of_peers(self) -> Outage:
+        return self._connection.outage_of_peers()
 
     def publish(self, state: OuterState) -> None:
         self._states.publish(state)
@@ -199,7 +207,9 @@ class GlooTransport(Transport):
         # Without a quorum, the islands cannot agree on which of them leaves.
         excess_s = self._slots.blocked_s - self._connection.config.patience_s
         has_no_quorum = 0 < 2 * timeout_s < excess_s
-        if not (self._connection.is_overdue or has_no_quorum):
+        activity = self.activity if self._connection.is_hung else None
+        hangs_repeatedly = activity is not None and 0 < timeout_s < activity.note_exclusion()
+        if not (self._connection.is_overdue or has_no_quorum or hangs_repeatedly):
             return ""
         why = self._connection.excluded or f"it has waited for {self._slots.waiting}"
         return f"none of this island's work was merged within island.unmerged_timeout_s: {why}"

@@ -7,9 +7,11 @@ from typing import TypeVar
 
 import numpy as np
 import torch
+from msgspec import UNSET
 
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.errors import Absent, HubUnavailable, Resumable, UserError, drop_tracebacks
+from torchtitan_diloco.exchange.activity import Activity
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.hub_client.connection import Connection, notify_leave
 from torchtitan_diloco.exchange.transport import (
@@ -36,6 +38,7 @@ from torchtitan_diloco.net.hub_protocol import (
 )
 from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.outer.history.membership import may_bootstrap
+from torchtitan_diloco.outer.outage import STUCK_S, Outage
 from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
@@ -68,7 +71,8 @@ class Session:
         rejoins: Counts the attempts to rejoin. The hub may have forgotten what it reported before the latest.
         is_in_outage: Returns whether the hub is away, and ``island.offline_timeout_s`` limits the wait for it.
         found_after_s: ``island.found_after_s``.
-        requested_scales: See ``Transport.requested_scales``.
+        requested_scales, activity: See ``Transport``.
+        outage: That in the hub's latest reply.
     """
 
     def __init__(
@@ -84,6 +88,9 @@ class Session:
         self.is_in_outage: Callable[[], bool] = lambda: False
         self.found_after_s = connection.patience_s
         self.requested_scales: dict[str, float] | None = None
+        self.activity: Activity | None = None
+        self.outage = Outage()
+        self._stalled_s = 0.0
         self._joining = threading.RLock()
         self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
         self._step = 0
@@ -207,6 +214,7 @@ class Session:
                 rejoins=self.admitted,
                 record_bytes=len(self._record),
                 defaults=self._hello.defaults.as_begun() if self.admitted else self._hello.defaults,
+                folder_id=self._hello.folder_id,
             )
             reply = self._join(request)
             self._last_response = time.monotonic()
@@ -324,7 +332,8 @@ class Session:
         if not self._awake():
             raise Unreachable("requests to the hub are paused while a rank of this island is stalled")
         idle = max(0.0, time.monotonic() - self._connection.last_alive)
-        body = Heartbeat(self._step, self.published.slot, idle, self._step_s).to_json()
+        activity = self.activity.report() if self.activity else UNSET
+        body = Heartbeat(self._step, self.published.slot, idle, self._step_s, activity).to_json()
         try:
             answer = Alive.from_json(self._connection.link.beat(body))
         except (Unreachable, RequestError) as error:
@@ -338,7 +347,14 @@ class Session:
         self._settling = answer.settling
         self._fastest = answer.fastest or None
         self.requested_scales = answer.lr_scales
+        self._stalled_s = answer.stalled_s or 0.0
+        self.outage = answer.outage or Outage()
         return answer
+
+    def is_stuck(self, waited_s: float) -> bool:
+        # Between two heartbeats, the hub takes a healthy island for stalled too.
+        limit_s = max(STUCK_S - self._interval_s, 2 * self._interval_s)
+        return waited_s >= STUCK_S and self._stalled_s >= limit_s
 
     @property
     def offline_s(self) -> float:

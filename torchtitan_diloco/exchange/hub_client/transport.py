@@ -31,6 +31,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.observe.reading import EventTail
+from torchtitan_diloco.outer.outage import Outage
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.outer.state import OuterState, OuterStep
@@ -126,6 +127,8 @@ class HubTransport(DecoupledTransport):
         self._was_member = hello.incarnation.endswith("+")  # "+" marks a rejoin
         self._may_idle = self._has_own_offline_timeout and not hello.finished
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
+        # A spool delays heartbeats by far longer than a stall.
+        self._session.activity = None if self._config.traits.hub_files else self.activity
         self._connection.open(self.connect(hello))
         early = self.early_download.hand_over(self._connection.pause) if self.early_download else None
         try:
@@ -187,6 +190,12 @@ class HubTransport(DecoupledTransport):
     @property
     def is_cut_off(self) -> bool:
         return self._session.is_cut_off
+
+    def is_stuck(self, waited_s: float) -> bool:
+        return self._session.is_stuck(waited_s)
+
+    def outage_of_peers(self) -> Outage:
+        return self._session.outage
 
     @property
     def offline_s(self) -> float:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.traits import method_traits
@@ -30,6 +30,7 @@ from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord, key_o
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.history.amendments import TOKENS, amended
+from torchtitan_diloco.outer.outage import ActivityReport
 from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import MissingPlugin
@@ -104,9 +105,12 @@ class Hub:
             self._check_settings(hello)
         except MissingPlugin as error:  # at a worker
             raise RequestError("refused", str(error)) from None
+        if predecessor := self.membership.predecessor(hello.member, hello.folder_id):
+            self._drop(self.membership.give_up(predecessor.island, "its next job has started"))
         entry = self.membership.take(hello.member)
         if isinstance(entry, str):
             return Wait(entry).to_json()
+        entry.folder_id = hello.folder_id
         entry.defaults = hello.defaults
         if self.run.state is None:
             self.run.begin_with(_leading_defaults(self.membership.present()))
@@ -190,12 +194,14 @@ class Hub:
         return self.handshake.admit(member, slot, warming=warming).to_json()
 
     def beat(
-        self, member: Member, step: int, slot: int, idle_s: float, step_s: float = 0.0
-    ) -> dict[str, Any]:
+        self, member: Member, step: int, slot: int, idle_s: float, step_s: float = 0.0,
+        activity: ActivityReport | None = None,
+    ) -> dict[str, Any]:  # fmt: skip
         """Record a ``Heartbeat`` and return ``Alive``. Raises RequestError."""
         entry = self.membership.heartbeat(member, idle_s)
         entry.moved(step, self.now())
         entry.step_s = step_s
+        entry.activity = activity
         entry.has_work |= step_s > 0
         before = entry.slot
         # A later slot is that of a history which a rollback has discarded. It would release results too early.
@@ -206,7 +212,11 @@ class Hub:
         keeps_pace = step_s > 0 and self.rounds is None
         fastest = self.membership.fastest_other(member) if keeps_pace else None
         scales = self.run.requests.latest_scale(self.run.amendments)
-        return Alive(entry.phase is Phase.MEMBER, self.is_recovering, fastest or UNSET, scales).to_json()
+        reply = Alive(entry.phase is Phase.MEMBER, self.is_recovering, fastest or UNSET, scales)
+        if activity and self.run.state and isinstance(self.policy, BarrierRounds):
+            outage = self.membership.outage(self.run.state.slot)
+            reply = structs.replace(reply, stalled_s=self.policy.stalled_s(), outage=outage)
+        return reply.to_json()
 
     def leave(self, member: Member, reason: str) -> None:
         """Remove an island, so that slots no longer wait for it. Raises RequestError."""

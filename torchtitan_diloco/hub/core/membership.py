@@ -15,6 +15,7 @@ from torchtitan_diloco.hub.storage.island_records import IncarnationLog
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.history.membership import may_bootstrap
 from torchtitan_diloco.outer.history.rollback import generation_of
+from torchtitan_diloco.outer.outage import ActivityReport, Outage, is_hung, latest
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import MAX_STRETCH, Pace
 from torchtitan_diloco.util.runtime import time
@@ -160,6 +161,8 @@ class MemberEntry:
         defaults: Those with which it has read its file.
         budget: The token budget in its file, or 0.
         silence_limit_s: See ``Membership.is_alive``.
+        folder_id: That of its ``Hello``.
+        activity: That of its last heartbeat. None over a spool, and in a run that waits for every result.
     """
 
     member: Member
@@ -188,6 +191,8 @@ class MemberEntry:
     silence_limit_s: float = math.inf
     flows: dict[Direction, Flow] = field(default_factory=lambda: {"upload": Flow(), "download": Flow()})
     budget: int = 0
+    folder_id: str = ""
+    activity: ActivityReport | None = None
 
     @property
     def progress(self) -> int:
@@ -226,7 +231,7 @@ class Membership:
     """Membership table. An island expires after ``lease_s`` without a heartbeat or ``hang_s`` without training progress.
 
     An island has one entry, which outlasts its departure. A new incarnation gets it only after the previous one has
-    left or expired. Only the hub's event loop changes the table.
+    left or expired, unless both use one folder. Only the hub's event loop changes the table.
     """
 
     def __init__(
@@ -265,6 +270,13 @@ class Membership:
     def _require_not_evicted(self, entry: MemberEntry) -> None:
         if entry.phase is Phase.EVICTED:
             raise RequestError("unseated", f"{entry.why}; restart the island to rejoin")
+
+    def predecessor(self, joiner: Member, folder_id: str) -> Member | None:
+        """Return the present incarnation whose folder the joiner has taken over, so that it is dead or about to exit."""
+        entry = self.holder(joiner.island)
+        if entry is None or entry.member == joiner or self.incarnations.is_over(joiner):
+            return None
+        return entry.member if folder_id and folder_id == entry.folder_id else None
 
     def take(self, member: Member) -> MemberEntry | str:
         """Return an entry for a joining member, or a description of what it must wait for.
@@ -412,6 +424,26 @@ class Membership:
         """Return the pace of the fastest other member that slots wait for."""
         others = [entry for entry in self.alive() if entry.member != member and not entry.straggling]
         return min((Pace(entry.step_s, entry.step) for entry in others if entry.step_s), default=None)
+
+    def stalled_s(self, island: int, *, needs_steps: bool) -> float:
+        """Return the seconds since an island was last heard of, or with ``needs_steps``, was last known to train."""
+        entry = self._entries.get(island)
+        if entry is None or entry.activity is None:
+            return 0.0
+        if needs_steps:
+            return self._now() - entry.heard + entry.activity.idle_s
+        return self._now() - max(entry.heard, entry.flows["upload"].moved_at)
+
+    def hung(self, islands: list[int], waiting: Iterable[int]) -> list[int]:
+        """List the ``islands`` whose headers the ``waiting`` ones need no longer, because their training has stalled."""
+        reports = [entry.activity for entry in map(self.holder, waiting) if entry and entry.activity]
+        return [i for i in islands if is_hung(self.stalled_s(i, needs_steps=True), reports, self._lease_s)]
+
+    def outage(self, slot: int) -> Outage:
+        """Return the latest outage of the members that have reached ``slot``. The steps of the others may be dropped."""
+        return latest(
+            entry.activity.outage for entry in self.alive() if entry.activity and entry.slot >= slot
+        )
 
     def window_s(self, islands: list[int], sync_every: int) -> float:
         """Return the time the slowest of ``islands`` needs for ``sync_every`` run steps, or 0 if unknown.

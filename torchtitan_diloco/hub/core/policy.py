@@ -178,6 +178,17 @@ class BarrierRounds(RoundPolicy):
             slot.drop(member)
         self._run.close_empty_slots()
 
+    def stalled_s(self) -> float:
+        """Return the longest stall of an island whose header or payload the oldest open slot awaits."""
+        slot = self._run.open.get(min(self._run.open, default=-1))
+        if slot is None or slot.merging:
+            return 0.0
+        needs_steps = slot.participants is None
+        awaited = self._missing_headers(slot) if needs_steps else slot.uploading()
+        return max(
+            (self._membership.stalled_s(each, needs_steps=needs_steps) for each in awaited), default=0.0
+        )
+
     def advance(self) -> SlotFailure | None:
         run = self._run
         membership = self._membership
@@ -186,6 +197,7 @@ class BarrierRounds(RoundPolicy):
             return None
         waited_s = self._hub.now() - slot.began
         membership.skip_stragglers(membership.compiling(self._missing_headers(slot), waited_s))
+        membership.skip_stragglers(membership.hung(self._missing_headers(slot), slot.by_island()))
         if missing := self._missing_headers(slot):
             window_s = membership.window_s(missing, run.clock.every(slot.slot))
             if waited_s < self._hub.timeouts.header_timeout_s(window_s):

@@ -347,7 +347,9 @@ class Service:
         beat = await self._parse(request, Heartbeat.from_json, "heartbeat")
         entry = self.hub.membership[member_of(request)]
         was_training = bool(entry.step_s)
-        reply = self.hub.beat(entry.member, beat.step, beat.slot, beat.idle_s, beat.step_s)
+        reply = self.hub.beat(
+            entry.member, beat.step, beat.slot, beat.idle_s, beat.step_s, beat.activity or None
+        )
         if (rounds := self.hub.rounds) and (was_training != bool(entry.step_s) or rounds.is_ahead(entry)):
             await self._advance()
         return JSONResponse(reply)

@@ -132,6 +132,11 @@ class DataAssignment:
     def sharing(self) -> Sharing:
         return Sharing.ROTATING_SHARDS if self.reassigns else Sharing.PERMANENT_SHARDS
 
+    @property
+    def awaits_shards(self) -> bool:
+        """Whether training past a slot would read samples that its result may give to other islands."""
+        return self.reassigns and self._feed is not None
+
     # ---- entering --------------------------------------------------------------------------------------------------
 
     def move(

@@ -20,7 +20,7 @@ from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.util.runtime import time
 
 LAG_S = 5.0
-"""Longest delay that repeated steps may cause other islands; a dead island costs the same."""
+"""Longest delay that repeated steps may cause other islands, in a run that waits for every result."""
 
 
 class StateChange(NamedTuple):
@@ -314,6 +314,6 @@ class CatchUp:
         return None if before is None else self.stepped - before
 
     @staticmethod
-    def target(step: int, others: int, step_s: float) -> int:
+    def target(step: int, others: int, step_s: float, lag_s: float = LAG_S) -> int:
         """Return the step of the ``others`` if they would wait too long for this island, and otherwise ``step``."""
-        return others if others > step and (others - step) * step_s > LAG_S else step
+        return others if others > step and (others - step) * step_s > lag_s else step

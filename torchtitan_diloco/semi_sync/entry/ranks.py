@@ -250,10 +250,10 @@ class Entry:
             self.gateway.end_serving(is_rolled_back=is_rolled_back)
         return not is_rolled_back
 
-    def skip_ahead(self, step: int, step_s: float) -> int:
-        """Return the step from which an island continues that entered late and takes ``step_s`` seconds per step."""
+    def skip_ahead(self, step: int, step_s: float, reason: str) -> int:
+        """Return the step from which an island continues that is late and takes ``step_s`` seconds per step."""
         target = self._calls.ask(lambda gateway: gateway.step_to_keep_up(step, step_s))
-        log_skipped_steps(self._loop.setup, step, target, "it joined while the other islands were training")
+        log_skipped_steps(self._loop.setup, step, target, reason)
         return target
 
 

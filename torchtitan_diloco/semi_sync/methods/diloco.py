@@ -14,7 +14,7 @@ from torchtitan_diloco.semi_sync.base import Setup, log_skipped_steps, register_
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import PaceKeeper, StreamingLoop
 from torchtitan_diloco.util.runtime import time
 
@@ -90,11 +90,30 @@ class DiLoCo(OuterLoop):
         """Send the next slot after ``step``. Return False if the guard makes that slot wait while the island trains on."""
         loop = self.loop
         with self.setup.drain.during("snapshot"):
-            if self.syncs.check_loss(step, loop.next_slot).action == "defer":
+            if self.syncs.is_carried(loop.next_slot):
+                self._send_empty(loop.next_slot)
+            elif not self._send_checked(loop.next_slot, step):
                 return False
-            self.send(loop.next_slot)
         loop.next_slot += 1
         return True
+
+    def _send_checked(self, slot: int, step: int) -> bool:
+        with self.loop.busy_with("send"):
+            if self.syncs.check_loss(step, slot).action == "defer":
+                return False
+            self.send(slot)
+        self.syncs.note_send(slot, step)
+        return True
+
+    def _send_empty(self, slot: int) -> None:
+        """Take part in a slot without a delta. If another island has one, all of this island's progress stays on top."""
+        loop = self.loop
+        index = loop.clock.fragment_of(slot)
+        flight = PendingSync(slot, index, apply_at=loop.clock.due(slot), is_empty=True)
+        flight.sent = OverdueSnapshot(loop.fetch_anchor(index), steps=0, tokens=0)
+        loop.flights.append(flight)
+        if gateway := self.syncs.gateway:
+            gateway.offer(flight, subtract=None, moments={})
 
     def send(self, slot: int) -> None:
         """Send the pseudo-gradient of the slot's fragment: anchor - local parameters."""
@@ -130,7 +149,7 @@ class DiLoCo(OuterLoop):
             if not (at_once or self.syncs.is_due(flight, step)):
                 break
             began = time.monotonic()
-            outcome = self.syncs.await_result(flight, at_once)
+            outcome = self.syncs.await_result(flight, step, at_once)
             if outcome.status == "open":
                 self.syncs.snapshot_overdue(step)
                 flight.stall_s += time.monotonic() - began
@@ -149,7 +168,8 @@ class DiLoCo(OuterLoop):
         """
         flight = self.loop.flights.pop(0)
         if outcome.status == "committed":
-            self.loop.take_over(flight)
+            with self.loop.busy_with("apply"):
+                self.loop.take_over(flight)
         elif outcome.status == "behind":
             step, must_resend = self.syncs.heal(flight, step)
             if self.run_entry.situation is Situation.ROLLED_BACK:  # the slot belongs to the discarded history
@@ -202,7 +222,8 @@ class DiLoCo(OuterLoop):
         """Resolve the deltas in flight at the walltime or on a signal. See ``StreamingLoop.withdraw`` for the outcomes."""
         loop = self.loop
         step = self.setup.trace.step
-        if self.syncs.rebases and (loop.flights or loop.snapshots.withdrawn):
+        has_snapshots = self.syncs.rebases and (loop.flights or loop.snapshots.withdrawn)
+        if has_snapshots or any(flight.overdue for flight in loop.flights):
             # A periodic checkpoint of this step lacks the results and the snapshots, and would lose the later steps.
             self.mark_checkpoint_outdated()
         for flight in [flight for flight in loop.flights if not flight.landed]:

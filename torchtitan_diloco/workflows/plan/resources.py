@@ -14,7 +14,9 @@ from torchtitan_diloco.config.state_size import (
     weight_bytes,
 )
 from torchtitan_diloco.config.validation.outer_step import has_owners
+from torchtitan_diloco.outer import slots
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
+from torchtitan_diloco.outer.samples.leases import ELASTIC
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import Site
 from torchtitan_diloco.slurm.sites.requirements import config_at
@@ -71,13 +73,22 @@ def _step_memory(config: RunConfig, parameters: int) -> float:
 
 def slots_in_flight(config: RunConfig) -> int:
     sync = config.semi_sync
-    return max(1, math.ceil(sync.overlap * fragment_count(sync) / config.island_sync_every))
+    return slots.slots_in_flight(sync.overlap, fragment_count(sync), config.island_sync_every)
 
 
 def _keeps_sent_fragments(config: RunConfig) -> bool:
     """Return whether the ranks of a streaming island hold each fragment in flight as it was sent, to rebase it."""
     sync = config.semi_sync
     return sync.keeps_overlap and sync.trains_during_slots and not sync.traits.hub_clock
+
+
+def _share_overdue(config: RunConfig) -> float:
+    """Return the share of the model that an island copies only when it trains on without a due result."""
+    sync = config.semi_sync
+    trains_on = sync.traits.shared_anchor and sync.trains_through_faults(
+        is_elastic=config.data.assignment == ELASTIC
+    )
+    return _share_in_flight(config) * (trains_on and not _keeps_sent_fragments(config))
 
 
 def shard_size(config: RunConfig, parameters: int, world: int) -> int:
@@ -123,6 +134,7 @@ def rank_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
         {
             "staging": FLOAT32 * shard * _share_unmerged(config) * (not traits.standalone),
             "sent fragments": FLOAT32 * shard * _share_in_flight(config) * _keeps_sent_fragments(config),
+            "fragments overdue in an outage": FLOAT32 * shard * _share_overdue(config),
             "reference parameters": FLOAT32 * shard * traits.hub_clock,
             "the guard's comparison": shard * weight_bytes(config) * compares,
             "checkpoint copy": inner * _saves_in_background(config),

@@ -1,0 +1,58 @@
+"""The rules by which islands train on while a slot is stuck, which the islands and the hub share.
+
+Timeouts that evict an island are long, because wide-area links fail for seconds at a time. Nobody waits for them: an
+island trains on once its due slot has not advanced for ``STUCK_S``, and adds those steps on top of the late result.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+STUCK_S = 2.0
+"""A due slot is stuck once no payload has moved for this long, and an island that it awaits has stalled for as long."""
+BACKLOG_INTERVALS = 4
+"""Islands wait for results again at the latest this many sync intervals after a slot was last stuck."""
+HUNG_INTERVALS = 2
+"""Slots go on without an awaited island that has stalled for this many sync intervals, and for a heartbeat timeout."""
+
+
+class Outage(NamedTuple):
+    """How far the islands have trained without their results, in run progress. Each island passes on the latest values.
+
+    Attributes:
+        stuck_at: The latest step at which an island has found its slot stuck.
+        passed: The latest step that an island has trained while a result was overdue. The others skip to it.
+    """
+
+    stuck_at: int = 0
+    passed: int = 0
+
+    def is_backlog(self, due: int, step: int, interval: int) -> bool:
+        """Return whether a result that was ``due`` at that step is late because of the outage, so that nobody waits for it.
+
+        The limit ends the backlog on a link that is too slow to work it off.
+        """
+        return due <= self.passed and step < self.stuck_at + BACKLOG_INTERVALS * interval
+
+
+def latest(outages: Iterable[Outage]) -> Outage:
+    known = [Outage(), *outages]
+    return Outage(max(each.stuck_at for each in known), max(each.passed for each in known))
+
+
+class ActivityReport(NamedTuple):
+    """What an island's heartbeats say about its training loop.
+
+    Attributes:
+        idle_s: Seconds since it was last making progress.
+        interval_s: Its usual time for the steps of a sync interval, or 0 before its first step.
+    """
+
+    idle_s: float
+    interval_s: float
+    outage: Outage
+
+
+def is_hung(idle_s: float, waiting: Iterable[ActivityReport], heartbeat_timeout_s: float) -> bool:
+    """Return whether the islands that are ``waiting`` for a header go on without its sender."""
+    intervals_s = [report.interval_s for report in waiting if report.interval_s]
+    return bool(intervals_s) and idle_s >= max(heartbeat_timeout_s, HUNG_INTERVALS * min(intervals_s))
