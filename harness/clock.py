@@ -37,7 +37,7 @@ class ProcessClock(VirtualClock):
 
     def new_process(self):
         """Move the calling task, and the tasks that it spawns from now on, to a new process."""
-        getcurrent().process = SimpleNamespace(killed=False, frozen=False)
+        getcurrent().process = SimpleNamespace(killed=False, frozen=False, main_task=getcurrent())
         return getcurrent().process
 
     def spawn(self, task):
@@ -80,6 +80,16 @@ class ProcessClock(VirtualClock):
                     waiter.until, waiter.ready = max(until, self.now), ready
 
         return thaw
+
+    def detach_main_task(self, process):
+        """Move the task that has begun a process to a copy of that process, and return the copy."""
+        process.main_task.process = SimpleNamespace(**vars(process))
+        return process.main_task.process
+
+    def end_process(self):
+        """Kill the calling task's process, and return it."""
+        self.kill(getcurrent().process)
+        return getcurrent().process
 
     def close(self):
         """End all tasks."""

@@ -172,16 +172,19 @@ class VirtualDeployment:
         result = []
 
         def job():
-            process = self._processes[site.island.id] = self.clock.new_process()
+            self._processes[site.island.id] = self.clock.new_process()
             result.append(site.run_job(seconds))
-            self.clock.kill(process)
+            self._processes[site.island.id] = self.clock.end_process()
 
         self.clock.spawn(job)
         self.clock.wait_for(lambda: result)
         return result[0]
 
+    def process_of(self, site):
+        return self._processes.get(site.island.id)
+
     def kill(self, site):
-        if process := self._processes.get(site.island.id):
+        if process := self.process_of(site):
             self.clock.kill(process)
 
     def close(self, have_ended):

@@ -135,6 +135,9 @@ class Way:
 class Https(Way):
     """A link on which every transfer takes the same time. It suits searches for faults of the protocol."""
 
+    heartbeat_s = 0.0
+    """By default, a quarter of the lease."""
+
     def __init__(self, deployment, island, transfer_s):
         super().__init__(deployment, island)
         self.transfer_s, self.round_trip_s = transfer_s, 2 * transfer_s
@@ -150,7 +153,8 @@ class Https(Way):
             yield size
 
     def _build(self, island, merge):
-        timing = LighthouseConfig(heartbeat_interval_s=self.deployment.lease_s / 4, patience_s=1800.0)
+        heartbeat_s = self.heartbeat_s or self.deployment.lease_s / 4
+        timing = LighthouseConfig(heartbeat_interval_s=heartbeat_s, patience_s=1800.0)
         transport = HubTransport(island, timing, TransportConfig(urls=["virtual"]), merge)
         transport.connect = lambda hello: Connection(self, hello.member)
         return transport

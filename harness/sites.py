@@ -86,6 +86,7 @@ class Site:
         tokens: The token budget. ``method.schedule_step`` then gives the position in the learning-rate schedule.
         begun: If the learner has pretrained weights, the run progress at which they begin.
         weights_at: See ``Setup``.
+        hangs_until: The job's steps do not end before this time.
     """
 
     network: VirtualNetwork
@@ -110,6 +111,7 @@ class Site:
     tokens: int | None = None
     begun: int | None = None
     weights_at: tuple[int, ...] = ()
+    hangs_until: float = 0.0
     _saved: tuple[int, str, dict[str, Any]] | None = None
     _killed: bool = False
     _save_requested: bool = False
@@ -128,7 +130,7 @@ class Site:
         """Train in the calling task until the run or the walltime ends. Return "done", "killed" or why it stopped."""
         clock, learner, number = self.network.clock, copy.deepcopy(self.learner), self.island.id
         self.jobs, self._killed = self.jobs + 1, False
-        self.has_no_data = False
+        self.has_no_data, self.hangs_until = False, 0.0
         data = {}
         if hasattr(learner, "holds"):
             data = {"feed": learner, "ledger": Ledger(self.folder / f"island-{number}", number, clock.time)}
@@ -185,7 +187,7 @@ class Site:
                     return (
                         OUT_OF_DATA if leave_without_data(method, method.setup, before, save) else HANDS_OVER
                     )
-                self.step = trace.step = method.inner_step(before + 1, lambda step: self._sleep(self.step_s))
+                self.step = trace.step = method.inner_step(before + 1, self._step)
                 tokens = int(learner.train(self.step, *drawn) * self.batch_share)
                 self.trained += tokens
                 self.step = trace.step = method.after_inner_step(self.step, tokens)
@@ -203,6 +205,11 @@ class Site:
         trace.event("drain", reason=drain.reason)
         method.save_and_leave(save)
         return drain.reason
+
+    def _step(self, step: int) -> None:
+        self._sleep(self.step_s)
+        if self.hangs_until > self.network.clock.now:
+            self._sleep(self.hangs_until - self.network.clock.now)
 
     def _save(self, learner: Any, seconds: float = 0.0) -> None:
         description, tensors = self.method.state()

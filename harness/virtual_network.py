@@ -26,6 +26,7 @@ from torchtitan_diloco.hub.storage.store import NoStore, Snapshot, StoredState
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello, SlotRecord
+from torchtitan_diloco.net.hub_protocol import Heartbeat
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
@@ -126,6 +127,11 @@ class VirtualNetwork:
                 return
 
 
+def beat(hub: Hub, member: Member, body: dict[str, Any]) -> dict[str, Any]:
+    sent = Heartbeat.from_json(body)
+    return hub.beat(member, sent.step, sent.slot, sent.idle_s, sent.step_s, sent.activity or None)
+
+
 def route(hub: Hub, member: Member, path: str, body: Any) -> Any:
     """Answer a message as the hub's routes do, without waiting for news."""
     match path.split("/")[1:]:
@@ -135,7 +141,7 @@ def route(hub: Hub, member: Member, path: str, body: Any) -> Any:
         case ["admit"]:
             return hub.admit(member, **body)
         case ["beat"]:
-            return hub.beat(member, **body)
+            return beat(hub, member, body)
         case ["leave"]:
             return hub.leave(member, body["reason"])
         case ["state"]:
@@ -170,7 +176,7 @@ class VirtualLink:
         return self._client.network.hub
 
     def beat(self, body: Any) -> dict[str, Any]:
-        return self._hub.beat(self._member, **body)
+        return beat(self._hub, self._member, body)
 
     def ask(self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int) -> Any:
         reply = route(self._hub, self._member, path, body)

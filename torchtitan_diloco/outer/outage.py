@@ -7,6 +7,8 @@ island trains on once its due slot has not advanced for ``STUCK_S``, and adds th
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from torchtitan_diloco.util.schema import Natural
+
 STUCK_S = 2.0
 """A due slot is stuck once no payload has moved for this long, and an island that it awaits has stalled for as long."""
 BACKLOG_INTERVALS = 4
@@ -23,8 +25,8 @@ class Outage(NamedTuple):
         passed: The latest step that an island has trained while a result was overdue. The others skip to it.
     """
 
-    stuck_at: int = 0
-    passed: int = 0
+    stuck_at: Natural = 0
+    passed: Natural = 0
 
     def is_backlog(self, due: int, step: int, interval: int) -> bool:
         """Return whether a result that was ``due`` at that step is late because of the outage, so that nobody waits for it.

@@ -1,9 +1,7 @@
 """A fault of one island costs the others seconds. Over gloo, with the default [semi_sync], on a virtual clock."""
 
-from collections import defaultdict
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise
 from unittest import mock
 
 import pytest
@@ -12,12 +10,9 @@ from harness.events import events
 from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE
 from tests.helpers.liveness.paced import PacedCampaign
+from tests.helpers.liveness.pauses import EVERY, PAUSE_S, REJOIN_S, SHAPES, StepTimes
 from tests.helpers.liveness.search import with_defaults
 from torchtitan_diloco.semi_sync import session, streaming_gateway
-from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
-
-EVERY, PAUSE_S, REJOIN_S = 20, 3.0, 6.0
-SHAPES = {"README": {"fragments": 1, "overlap": 0}, "streaming": {"fragments": 4, "overlap": 3}}
 
 
 class DefaultCampaign(PacedCampaign):
@@ -29,19 +24,13 @@ class DefaultCampaign(PacedCampaign):
 def training(
     folder, shape="README", tokens=3000, step_s=(1.0, 1.0, 1.0), into_interval_s=7.0, unmerged_timeout_s=0.0
 ):
-    """Yield a campaign whose islands have merged, with the times at which each has ended its steps as ``ends``."""
+    """Yield a campaign whose islands have merged, with their ``StepTimes`` as ``times``."""
     settings = {"sync_every": EVERY, **SHAPES[shape]}
     timing = {"first_island": None, "quorum_interval_s": 0.5}
     with campaign(folder, 0, len(step_s), tokens, kind=DefaultCampaign, shape=settings, **timing) as run:
-        run.ends, run.network.download_s = defaultdict(list), 0.2
-        count = DiLoCo.count
-
-        def observe(method, *arguments):
-            run.ends[method.setup.island].append(run.clock.now)
-            count(method, *arguments)
-
+        run.network.download_s = 0.2
         with (
-            mock.patch.object(DiLoCo, "count", observe),
+            StepTimes(run.clock) as run.times,
             mock.patch.object(streaming_gateway, "POLL_S", 0.5),
             mock.patch.object(session, "POLL_S", 0.5),
         ):
@@ -51,11 +40,6 @@ def training(
             run.clock.run(200, lambda: run.sites[0].step == 2 * EVERY)
             run.clock.run(into_interval_s)
             yield run
-
-
-def longest_pause(run, site, since):
-    ends = [since, *(at for at in run.ends[site.island.id] if at > since), run.clock.now]
-    return max(later - earlier for earlier, later in pairwise(ends)) - site.step_s
 
 
 def rounds(run, site):
@@ -99,7 +83,7 @@ FAULTS = {
     "long cut": lambda run, site: after(run, 70, cut(run, site, from_lighthouse=True)),
     "cut from peers": lambda run, site: after(run, 70, cut(run, site, from_lighthouse=False)),
 }
-IN_CI = {("README", 3000, 7.0), ("streaming", None, 19.7)}
+IN_CI = {("streaming", None, 19.7)}
 
 
 def situations():
@@ -120,7 +104,7 @@ def test_the_healthy_islands_pause_for_seconds_and_lose_nothing(tmp_path, fault,
         FAULTS[fault](run, faulty)
         run.clock.run(200)
         for site in healthy:
-            assert longest_pause(run, site, began) <= PAUSE_S
+            assert run.times.longest_pause(site, began) <= PAUSE_S
             assert not site.method.loop.token_account.counts().lost
         for site in filter(lambda site: site.is_running, run.sites):
             assert run.merged_at[site.island.id] > run.clock.now - 1.5 * EVERY
@@ -133,8 +117,9 @@ def test_a_restarted_island_needs_no_timeout_to_join(tmp_path, fault):
     with training(tmp_path, step_s=(1.0, 1.0)) as run:
         site = run.sites[1]
         FAULTS[fault](run, site)
-        run.clock.run(60, lambda: site.jobs == 2 and run.ends[1][-1] > site.process.started)
-        assert site.jobs == 2 and run.clock.now - site.process.started <= REJOIN_S
+        run.clock.run(60)
+        started = site.process.started
+        assert site.jobs == 2 and run.times.first_after(site, started) - started <= REJOIN_S
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -195,5 +180,5 @@ def test_a_predecessor_that_wakes_does_not_displace_its_successor(tmp_path, wake
         run.clock.run(100)
         assert site.is_running and site.jobs == 2
         assert min(run.merged_at.values()) > run.clock.now - 1.5 * EVERY
-        assert longest_pause(run, healthy, began) <= PAUSE_S
+        assert run.times.longest_pause(healthy, began) <= PAUSE_S
         run.require_one_history()

@@ -64,6 +64,8 @@ DEFAULT_REGRESSIONS = (
 class LosslessCampaign(OperatedCampaign):
     """Sends float32 deltas, and averages them without momentum."""
 
+    stalls = 0
+
     def configure(self, config):
         return replace(config, apply="rebase")
 

@@ -132,6 +132,8 @@ def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
 class LosslessSearch(SmallSearch):
     """Sends float32 deltas, averages them without momentum, and does not keep pace."""
 
+    stalls = 0
+
     def configure(self, config):
         return replace(config, apply="rebase") if config.method == "diloco" else config
 

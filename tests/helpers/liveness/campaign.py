@@ -10,21 +10,19 @@ import re
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
-from greenlet import getcurrent
 
 from harness.sites import OUT_OF_DATA, Site
 from tests.helpers.leasing_sites import ELASTIC
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, TRANSPORT, GlooNetwork
 from tests.helpers.liveness.search import Marking, samples_in
+from tests.helpers.liveness.stalls import Stalls
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.errors import Unanswered
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
-from torchtitan_diloco.island.lifecycle.lease import BEAT_S
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
 
@@ -40,9 +38,7 @@ IDLE_S = 2 * SETTINGS.patience_s + 4 * TRANSPORT.exchange_timeout_s
 class GlooSite(Site):
     lighthouse: LighthouseConfig = None
     process: object = None
-    task: object = None
     stepped_at: float = 0.0
-    hangs_until: float = 0.0
 
     def make_transport(self, merge):
         self.method.setup.started = self.process.started
@@ -50,8 +46,6 @@ class GlooSite(Site):
 
     def _sleep(self, seconds, ready=bool):
         self.network.clock.sleep(seconds, ready)
-        if self.hangs_until > self.network.clock.now:
-            self.network.clock.sleep(self.hangs_until - self.network.clock.now)
         self.stepped_at = self.network.clock.now
 
     @property
@@ -63,7 +57,7 @@ class GlooSite(Site):
         return self._saved and json.loads(self._saved[1])["outer"]
 
 
-class Campaign:
+class Campaign(Stalls):
     """One seed. ``log`` lists its settings and faults, for the message of a failure."""
 
     site_class = GlooSite
@@ -147,7 +141,6 @@ class Campaign:
 
         def job():
             site.process = self.clock.new_process()
-            site.task, site.hangs_until = getcurrent(), 0.0
             site.process.island = site.island.id
             site.process.started = site.stepped_at = self.clock.now
             self.note(f"island {site.island.id} starts")
@@ -155,7 +148,7 @@ class Campaign:
                 result.append(site.run_job(seconds))
             except Unanswered as error:
                 result.append(str(error))
-            self.clock.kill(site.process)
+            site.process = self.clock.end_process()
             self.note(f"island {site.island.id} ends with step {site.checkpoint_step} saved: {result[0]}")
 
         self.clock.spawn(job)
@@ -216,28 +209,12 @@ class Campaign:
                 request = partial(site.method.setup.drain.request, "walltime")
                 self.clock.at(self.clock.now + self.rng.uniform(0, skew_s), request)
 
-    def hang(self, site, seconds):
-        """Stop the training thread in its next step, while the island's other threads go on."""
-        site.hangs_until = self.clock.now + seconds
+    def process_of(self, site):
+        return site.process
 
-    def freeze(self, site):
-        return self.clock.freeze(site.process)
-
-    def abandon(self, site):
-        """Freeze a job and end it for its chain, as when its node stops responding.
-
-        Return the function that wakes its transport, for as long as the process needs to find its lease taken.
-        """
-        predecessor = site.process
-        thaw = self.freeze(site)
-        site.process = site.task.process = SimpleNamespace(**vars(predecessor))
-        self.clock.kill(site.process)
-
-        def wake():
-            thaw()
-            self.clock.at(self.clock.now + BEAT_S, partial(self.clock.kill, predecessor))
-
-        return wake
+    def note_stall(self, site, seconds, *, is_silent):
+        self.calm_since = max(self.calm_since, self.clock.now + seconds * is_silent)
+        self.faults_until = max(self.faults_until, self.clock.now + seconds)
 
     def _kill_the_last(self, site):
         self.drain(*(other for other in self.sites if other is not site))

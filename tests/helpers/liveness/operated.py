@@ -147,6 +147,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     """
 
     site_class = OperatedSite
+    stalls = 4
 
     def __init__(self, stack, folder, rng, islands, tokens, overtake=None, actions=None, **lighthouse):
         overtake = rng.random() < 0.5 if overtake is None else overtake
@@ -694,6 +695,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
     def search(self, faults):
         self._change_speeds()
         self.begin()
+        self.begin_stalls(self.stalls if self.allowed("stalls") else 0)
         self._finish(faults)
         later = self.allowed("repeat", "lengthen", "roll_back", "purge_finished")
         for name in self.rng.sample(later, min(2, len(later))):

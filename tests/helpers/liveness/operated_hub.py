@@ -70,6 +70,7 @@ class OperatedSearch(Operator, Undoing, Search):
     steps = 1000
     most_early_share = MOST_EARLY
     assignments = (ELASTIC,)
+    stalls = 4
 
     def __init__(self, deployment, stack, *arguments):
         super().__init__(deployment, stack, *arguments)
@@ -194,6 +195,9 @@ class OperatedSearch(Operator, Undoing, Search):
             seconds += RESULTS_PER_STATE * self.config.fragments * site.link.round_trip_s / 2 + LEAST_SAVING_S
         return seconds
 
+    def note_stall(self, site, seconds, *, is_silent):
+        self.cut_off_s += seconds
+
     def _stop(self, *sites):
         for site in sites:
             self.deployment.kill(site)
@@ -317,6 +321,7 @@ class OperatedSearch(Operator, Undoing, Search):
     def search(self):
         self.begin()
         self.run(LIMIT_S, lambda: self.history.merges)
+        self.begin_stalls(self.stalls if self.allowed("stalls") else 0)
         during = self.allowed(*DURING)
         names = self.rng.choices(during, k=4) if during else []
         for _ in range(self.undo_rng.choice([0, 1, 1, 2]) if self.allowed("undo") else 0):

@@ -19,6 +19,7 @@ from harness.sites import OUT_OF_DATA, LinkedSite
 from harness.virtual_feed import LeasedFeed
 from tests.helpers.decoupled import config_of
 from tests.helpers.leasing_sites import ELASTIC, source
+from tests.helpers.liveness.stalls import Stalls
 from torchtitan_diloco.config.defaults import fill
 from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -120,7 +121,7 @@ class History:
         return Counter((fragment, island) for at, fragment, island in self.merges if at > time)
 
 
-class Search:
+class Search(Stalls):
     """One seed. ``log`` lists its settings and faults, for the message of a failure."""
 
     site_class = LinkedSite
@@ -206,6 +207,9 @@ class Search:
         elif site.running and site.method:
             site.method.setup.drain.request("walltime")
         return partial(setattr, site, "queued_until", 0.0)
+
+    def process_of(self, site):
+        return self.deployment.process_of(site)
 
     def faults(self, site):
         hub = self.deployment
