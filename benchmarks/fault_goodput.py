@@ -9,6 +9,8 @@ fault lasts 2 to 15 s. No link is cut, because the injector can cut only a link 
 
     decoupled           Decoupled DiLoCo through a hub, with two fragments and int4
     diloco              Streaming DiLoCo over gloo, with two fragments, int4 and a rebased overlap of three steps
+    diloco_hub          the same through a hub (only with --arms)
+    diloco_blocking     DiLoCo over gloo with one fragment and no overlap, as in the README (only with --arms)
     torchft             TorchFT's Streaming DiLoCo (see torchft_island.py), with two fragments. On loopback it needs no
                         sync delay, so it overwrites no step.
     torchft_blocking    the same without fragments (only with --arms)
@@ -23,7 +25,7 @@ TorchFT's islands restart like ours but have no checkpoints, so if all are down 
 count. Rereading the data from the beginning is not penalized. Its bound leaves out the steps that were rolled back, so
 compare the goodput itself.
 
-All arms have shorter timeouts than by default. Ours have a heartbeat timeout of 5 s, and were not tuned. TorchFT's arm is the
+Our arms have the default settings, with a heartbeat timeout of 60 s. TorchFT's arm has short timeouts, and is the
 best of four trials (--faults 12 --minutes 6 --seed 2, two at a time). With two fragments and with one, a join timeout of 10 s
 gave 69% and 67%, and one of 1 s gave 35% and 43%, because islands missed the quorum and had to heal.
 
@@ -65,24 +67,27 @@ PACE_S = 1.0
 SYNC_EVERY = 10
 TOKENS_PER_STEP = 128
 SETTINGS = (
-    *as_arguments(LOCAL_RUN),
     *("--semi_sync.num_islands", str(ISLANDS), "--semi_sync.sync_every", str(SYNC_EVERY)),
     *("--model.n_layers", "2", "--training.steps", "100000", "--debug.pace_step_seconds", str(PACE_S)),
     *("--training.local_batch_size", "1", "--training.seq_len", str(TOKENS_PER_STEP)),
 )
-STREAMING = ("--semi_sync.fragments", "2", "--semi_sync.overlap", "3", "--semi_sync.codec.wire", "int4")
+BUDGET = ("--training.tokens", "40M")  # more than any run reaches
+STREAMING = (*BUDGET, "--semi_sync.fragments", "2", "--semi_sync.overlap", "3")
 # TorchFT blocks until a timeout ends, and its defaults of 5 to 60 s outlast most faults.
 UPSTREAM = (
+    *as_arguments(LOCAL_RUN),
     *("--transport.exchange_timeout_s", "3", "--lighthouse.heartbeat_timeout_s", "2"),
     *("--lighthouse.join_timeout_s", "10"),
 )
 UPSTREAM_TIMEOUTS = ("TORCHFT_TIMEOUT_SEC=3", "TORCHFT_CONNECT_TIMEOUT_SEC=15")
 ARMS: dict[str, tuple[str, ...]] = {
     "decoupled": (*STREAMING, "--semi_sync.method", "decoupled", "--transport.kind", "hub"),
-    "diloco": (*STREAMING, "--semi_sync.apply", "rebase", "--transport.streams", "1"),
+    "diloco": STREAMING,
+    "diloco_hub": (*STREAMING, "--transport.kind", "hub"),
+    "diloco_blocking": BUDGET,
     "torchft": (*UPSTREAM, "--semi_sync.fragments", "2"),
     "torchft_blocking": UPSTREAM,
-    "sync": ("--semi_sync.method", "sync"),
+    "sync": (*as_arguments(LOCAL_RUN), "--semi_sync.method", "sync"),
 }
 OURS = ("decoupled", "diloco")
 TORCHFT = ("torchft", "torchft_blocking")

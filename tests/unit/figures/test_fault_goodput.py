@@ -12,7 +12,7 @@ from torchtitan_diloco.config.load import load_config
 @pytest.mark.parametrize("arm", benchmark.ARMS)
 def test_every_arm_is_valid_and_ours_keep_their_overlap(arm):
     config = load_config(benchmark.CONFIG, [*benchmark.SETTINGS, *benchmark.ARMS[arm]]).config
-    assert config.semi_sync.keeps_overlap == (arm in benchmark.OURS)
+    assert config.semi_sync.keeps_overlap == arm.startswith(("decoupled", "diloco"))
 
 
 def test_an_arm_with_slow_steps_has_the_same_denominator_as_the_others():

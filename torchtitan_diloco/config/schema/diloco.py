@@ -170,9 +170,8 @@ class IslandConfig:
     resumes during an outage. `hub init` sets 7200."""
     unmerged_timeout_s: Annotated[float, AT_LEAST_0] = 0.0
     """Seconds of training without a merge of this island's work before the island saves a checkpoint and exits, to be
-    restarted by its job; 0 = never. Extended for slow steps, slow links and outages of the hub.
-    `hub init` sets 3600. With a Lighthouse, the time
-    for which slots may be held up before the island that causes it leaves."""
+    restarted by its job; 0 = never. Extended for slow steps, slow links and outages of the hub. With a Lighthouse, the time
+    for which an island may hold up slots, or keep hanging, before it exits."""
     found_after_s: Annotated[float | None, AT_LEAST_0] = None
     """With a hub, how long this island waits for the others before `semi_sync.found` lets it start without them, if that is
     less than `lighthouse.patience_s`. `hub init` sets it for a spool site, whose patience must cover slow transfers."""
