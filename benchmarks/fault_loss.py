@@ -4,8 +4,8 @@
 
 Three equal islands of `diloco` train a character model of 19,456 parameters on the bundled text, with the default settings
 and the production hub and client on a virtual clock. The seed determines the weights, the data order and the faults: an
-island is killed, stopped at its walltime, frozen, hung or cut off, for 5 to 150 s. The learning rate decays with the time, and
-both arms are evaluated on held-out text when that is over.
+island is killed, stopped at its walltime, frozen, hung or cut off, for 5 to 150 s. The learning rate decays with the time,
+and both arms are evaluated on held-out text when that is over.
 
 In the waiting arm, islands wait for every result, and a restarted one waits for its predecessor's heartbeat to time out.
 """
@@ -62,7 +62,7 @@ class Link(Https):
 
 
 class Learner(LeasedFeed):
-    """One island's model, optimizer and loader. ``text`` and ``rate`` are functions, so that a checkpoint does not copy them."""
+    """One island's model, optimizer and loader. ``text`` is a function, so that a checkpoint does not copy it."""
 
     def __init__(self, island: int, seed: int, text: Callable[[], Domain], rate: Callable[[], float]) -> None:
         super().__init__([Source.cut(12 * "a", len(text().training), shards=16, seed=seed)], BATCH, island)

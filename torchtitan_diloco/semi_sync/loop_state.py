@@ -152,7 +152,9 @@ class LoopState:
         if snapshot is None or (flight.sent and self.is_final(flight)):
             self.begin_at_anchor(index, alpha)
         else:
-            self.parameters.rebase(self.fragments[index], snapshot.values, self.fetch_anchor(index), alpha)
+            fragment = self.fragments[index]
+            old = self.data_path.fetch(fragment, flight.anchor) if flight.is_empty else snapshot.values
+            self.parameters.rebase(fragment, old, self.fetch_anchor(index), alpha)
             self.counters.add(index, -snapshot.steps, -snapshot.tokens)
         self.moments.apply(self.outer, index, flight.slot)
 

@@ -56,8 +56,8 @@ class PendingSync:
         offered: On the gateway, completes when the transport has the payload and ``finite`` is known.
         report, resets: On the gateway, the delta's norm and ``DeltaGuard.resets`` when it was sent.
         withheld: Whether the guard keeps the island's progress out of the slot.
-        is_empty: Whether it has no delta, because the fragment's previous one has carried an outage. Its ``sent`` is the
-            anchor, so that a result keeps all of the island's progress.
+        is_empty: Whether it has no delta, because a later slot carries an outage. A result keeps all progress then.
+        anchor: On the gateway, the anchor from which the progress of an empty sync counts.
         vouched: ``Verdict.vouched`` when it was sent.
         sent: With ``semi_sync.apply = "rebase"``, the fragment as it was sent. A withheld sync has none.
         stored: ``sent`` as a flat tensor, once it is gathered for a checkpoint. Empty except on the gateway.
@@ -79,6 +79,7 @@ class PendingSync:
     resets: int = 0
     withheld: bool = False
     is_empty: bool = False
+    anchor: torch.Tensor | None = field(default=None, compare=False)
     vouched: bool = False
     sent: OverdueSnapshot | None = field(default=None, compare=False)
     stored: torch.Tensor | None = field(default=None, compare=False)
@@ -90,6 +91,10 @@ class PendingSync:
     @property
     def snapshot(self) -> OverdueSnapshot | None:
         """The state since which the result keeps the island's progress; None if it keeps none."""
+        if (
+            self.is_empty
+        ):  # its values are those of ``anchor``, which the ranks fetch only if there is a result
+            return OverdueSnapshot({}, steps=0, tokens=0)
         return self.sent or self.overdue
 
 

@@ -3,7 +3,6 @@
 A sync is prepared, awaited, and then finalized, healed or withdrawn.
 """
 
-import math
 from collections import deque
 from dataclasses import replace
 
@@ -129,9 +128,6 @@ class StreamingLoop:
         self.pace = PaceKeeper(loop.session_calls) if setup.config.keep_pace else None
         self.rebases = setup.config.keeps_overlap and setup.config.trains_during_slots
         self.withdrawn = False
-        self._sent_late: dict[
-            int, int
-        ] = {}  # by fragment: the step of its latest send that was past its due step
 
     def keep_up(self, step: int) -> int:
         """Return the step to continue from. Skipped steps do not count towards the merge weight.
@@ -185,7 +181,7 @@ class StreamingLoop:
         if self.gateway:
             self.gateway.transport.progress(self._loop.clock.progress(step))
 
-    def may_send(self, slot: int) -> bool:
+    def may_send(self, slot: int, step: int) -> bool:
         """Return whether the slot's fragment has no pending sync and the island is not draining."""
         loop = self._loop
         fragment = loop.clock.fragment_of(slot)
@@ -194,28 +190,27 @@ class StreamingLoop:
         # Slots that an outage has delayed take no more memory than the others, because they do not all open at once.
         usual = slots_in_flight(loop.setup.config.overlap, len(loop.fragments), loop.own_interval(slot))
         is_overdue = loop.trains_through_faults and any(flight.overdue for flight in loop.flights)
-        if is_overdue and len(loop.flights) >= usual:
+        deltas = sum(not flight.is_empty for flight in loop.flights)
+        if is_overdue and deltas >= usual and not self.is_passed(slot, step):
             return False
         if loop.flights and not loop.data.may_send_ahead(loop.outer):
             return False
         self.withdrawn = loop.group.any(loop.setup.drain.is_set(exchange=True))
         return not self.withdrawn
 
-    def is_carried(self, slot: int) -> bool:
-        """Return whether the fragment's previous delta was sent so late that it has most of this slot's steps.
+    def is_passed(self, slot: int, step: int) -> bool:
+        """Return whether an outage has taken the island so far past a slot that the fragment's next one is nearer.
 
-        The first delta after an outage carries all of it. The slots that the island has passed meanwhile stay empty, or
-        each would take a whole transfer and an outer step for a few inner steps.
+        Such a slot stays empty, and one later delta carries the outage. Each would otherwise take a whole transfer and an
+        outer step for a few inner steps.
         """
         loop = self._loop
-        sent_at = self._sent_late.get(loop.clock.fragment_of(slot), -math.inf)
+        is_late = step - loop.clock.due(slot) > loop.own_interval(slot) / 2
         is_final = slot + len(loop.fragments) >= loop.clock.slots
-        return loop.clock.due(slot) < sent_at + loop.own_interval(slot) / 2 and not is_final
-
-    def note_send(self, slot: int, step: int) -> None:
-        loop = self._loop
-        if loop.trains_through_faults and step > loop.clock.due(slot):
-            self._sent_late[loop.clock.fragment_of(slot)] = step
+        if not (loop.trains_through_faults and is_late) or is_final:
+            return False
+        # Where an empty slot takes minutes, the outage's steps are merged first.
+        return self._calls.ask(lambda gateway: gateway.transport.is_prompt)
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True) -> Verdict:
         """Judge the loss as ``Corrections`` does, and keep progress that is withheld at the end out of the final weights."""
@@ -236,7 +231,10 @@ class StreamingLoop:
         """Wait for a slot's outcome. During an outage it is "open", unless training cannot or need not continue."""
         if flight.landed:
             return Outcome(flight.slot, "committed")
-        patient = self._loop.has_trained_enough() or at_once or self._loop.data.awaits_shards
+        loop = self._loop
+        # If the slot reassigns shards, training past it would read samples that go to other islands.
+        awaits_shards = loop.data.reassigns and (loop.data.has_shards or not loop.trains_through_faults)
+        patient = loop.has_trained_enough() or at_once or awaits_shards
 
         def poll() -> tuple[Outcome, bool] | None:
             outcome = self._calls.target.poll(flight, step, patient)
@@ -258,7 +256,7 @@ class StreamingLoop:
         due = [flight for flight in self._loop.flights if self.is_due(flight, step)]
         for flight in due:
             if flight.overdue is None:
-                flight.overdue = flight.sent or self._snapshot(flight.fragment)
+                flight.overdue = flight.snapshot or self._snapshot(flight.fragment)
 
     def _snapshot(self, index: int) -> OverdueSnapshot:
         loop = self._loop
@@ -275,7 +273,6 @@ class StreamingLoop:
             return session.state.slot <= flight.slot and session.rejoins == rejoins
 
         step = self._entry.heal(step, settled=[flight])
-        self._sent_late = {}
         if loop.session:
             loop.session.abandon(flight)
         if self._entry.situation is Situation.ROLLED_BACK:

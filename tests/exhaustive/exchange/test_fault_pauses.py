@@ -151,12 +151,12 @@ def test_an_island_that_always_hangs_exits_after_the_unmerged_timeout(tmp_path):
         assert healthy.is_running and "island.unmerged_timeout_s" in run.log[-1]
 
 
-def test_an_outage_opens_no_more_slots_than_usual(tmp_path):
+def test_an_outage_has_no_more_deltas_in_flight_than_usual(tmp_path):
     with training(tmp_path, "streaming", step_s=(1.0, 1.0)) as run:
         run.hang(run.sites[1], 35)
         for _ in range(100):
             run.clock.run(1)
-            assert len(run.sites[0].method.loop.flights) <= 1
+            assert sum(not flight.is_empty for flight in run.sites[0].method.loop.flights) <= 1
 
 
 @pytest.mark.parametrize("shape", SHAPES)

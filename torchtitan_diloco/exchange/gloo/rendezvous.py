@@ -56,7 +56,7 @@ LOOK_S = 0.05  # short, because peers keep training
 OTHER_DEFAULTS = Decision(
     Action.WAIT, "the run's defaults from another island (check the firewalls and island.advertise)"
 )
-NO_QUORUM = "the Lighthouse has yet to form a quorum; if an island has stopped and not returned, that takes lighthouse.heartbeat_timeout_s"
+NO_QUORUM = "the Lighthouse has yet to form a quorum, which a stopped island can delay by lighthouse.heartbeat_timeout_s"
 
 
 def holders(peers: View) -> View:

@@ -82,6 +82,7 @@ class HubTransport(DecoupledTransport):
     ) -> None:
         self._config = transport
         self._island = island.id
+        self.is_prompt = not transport.traits.hub_files
         self._require_address()
         if island.offline_timeout_s is not None:
             self.offline_timeout_s = island.offline_timeout_s
@@ -127,8 +128,7 @@ class HubTransport(DecoupledTransport):
         self._was_member = hello.incarnation.endswith("+")  # "+" marks a rejoin
         self._may_idle = self._has_own_offline_timeout and not hello.finished
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
-        # A spool delays heartbeats by far longer than a stall.
-        self._session.activity = None if self._config.traits.hub_files else self.activity
+        self._session.activity = self.activity if self.is_prompt else None
         self._connection.open(self.connect(hello))
         early = self.early_download.hand_over(self._connection.pause) if self.early_download else None
         try:

@@ -133,9 +133,9 @@ class DataAssignment:
         return Sharing.ROTATING_SHARDS if self.reassigns else Sharing.PERMANENT_SHARDS
 
     @property
-    def awaits_shards(self) -> bool:
-        """Whether training past a slot would read samples that its result may give to other islands."""
-        return self.reassigns and self._feed is not None
+    def has_shards(self) -> bool:
+        """False with a loader of the user's own."""
+        return self._feed is not None
 
     # ---- entering --------------------------------------------------------------------------------------------------
 

@@ -7,10 +7,8 @@ import torch
 
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.outer.history.lineage import AWAITED, RANDOM, Origin
-from torchtitan_diloco.outer.outage import STUCK_S
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.entry.histories import Saved
-from torchtitan_diloco.semi_sync.entry.plan import LAG_S
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.session import Loaded, Session
@@ -98,8 +96,8 @@ class EntryGateway:
         if transport is None:
             return step
         under_way = loop.clock.own_step(transport.reached() + 1)
-        lag_s = STUCK_S if loop.trains_through_faults else LAG_S
-        return loop.catch_up.target(step, min(under_way, loop.clock.due(loop.next_slot)), step_s, lag_s)
+        others = min(under_way, loop.clock.due(loop.next_slot))
+        return loop.catch_up.target(step, others, step_s, is_repeatable=not loop.trains_through_faults)
 
     # ---- a finished run ----------------------------------------------------------------------------------------------
 

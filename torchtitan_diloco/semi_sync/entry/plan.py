@@ -13,6 +13,7 @@ from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, since
+from torchtitan_diloco.outer.outage import STUCK_S
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.assignment import DataMove, Sharing
@@ -314,6 +315,7 @@ class CatchUp:
         return None if before is None else self.stepped - before
 
     @staticmethod
-    def target(step: int, others: int, step_s: float, lag_s: float = LAG_S) -> int:
+    def target(step: int, others: int, step_s: float, *, is_repeatable: bool) -> int:
         """Return the step of the ``others`` if they would wait too long for this island, and otherwise ``step``."""
+        lag_s = LAG_S if is_repeatable else STUCK_S
         return others if others > step and (others - step) * step_s > lag_s else step

@@ -14,7 +14,7 @@ from torchtitan_diloco.semi_sync.base import Setup, log_skipped_steps, register_
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
+from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import PaceKeeper, StreamingLoop
 from torchtitan_diloco.util.runtime import time
 
@@ -80,7 +80,7 @@ class DiLoCo(OuterLoop):
         """Apply the due results, then send the due fragments. Return the step to continue from."""
         loop = self.loop
         step = self.apply(step, at_once)
-        while loop.next_slot < loop.clock.reached(step) and self.syncs.may_send(loop.next_slot):
+        while loop.next_slot < loop.clock.reached(step) and self.syncs.may_send(loop.next_slot, step):
             if not self.send_next(step):
                 break
             step = self.apply(step, at_once)  # without overlap, the result is due at once
@@ -90,7 +90,7 @@ class DiLoCo(OuterLoop):
         """Send the next slot after ``step``. Return False if the guard makes that slot wait while the island trains on."""
         loop = self.loop
         with self.setup.drain.during("snapshot"):
-            if self.syncs.is_carried(loop.next_slot):
+            if self.syncs.is_passed(loop.next_slot, step):
                 self._send_empty(loop.next_slot)
             elif not self._send_checked(loop.next_slot, step):
                 return False
@@ -102,15 +102,15 @@ class DiLoCo(OuterLoop):
             if self.syncs.check_loss(step, slot).action == "defer":
                 return False
             self.send(slot)
-        self.syncs.note_send(slot, step)
         return True
 
     def _send_empty(self, slot: int) -> None:
         """Take part in a slot without a delta. If another island has one, all of this island's progress stays on top."""
         loop = self.loop
         index = loop.clock.fragment_of(slot)
-        flight = PendingSync(slot, index, apply_at=loop.clock.due(slot), is_empty=True)
-        flight.sent = OverdueSnapshot(loop.fetch_anchor(index), steps=0, tokens=0)
+        flight = PendingSync(
+            slot, index, apply_at=loop.clock.due(slot), is_empty=True, anchor=loop.anchor(index)
+        )
         loop.flights.append(flight)
         if gateway := self.syncs.gateway:
             gateway.offer(flight, subtract=None, moments={})
@@ -191,7 +191,11 @@ class DiLoCo(OuterLoop):
         began = step
         while is_late := pace.would_delay(step, due := loop.clock.due(loop.next_slot)):
             # No slot would merge the steps after a final one.
-            if self.syncs.rebases and due < loop.clock.last_step and self.syncs.may_send(loop.next_slot):
+            if (
+                self.syncs.rebases
+                and due < loop.clock.last_step
+                and self.syncs.may_send(loop.next_slot, step)
+            ):
                 if not self.send_next(step):
                     break
                 continue

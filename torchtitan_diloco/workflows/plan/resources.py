@@ -82,13 +82,10 @@ def _keeps_sent_fragments(config: RunConfig) -> bool:
     return sync.keeps_overlap and sync.trains_during_slots and not sync.traits.hub_clock
 
 
-def _share_overdue(config: RunConfig) -> float:
-    """Return the share of the model that an island copies only when it trains on without a due result."""
+def _trains_through_faults(config: RunConfig) -> bool:
     sync = config.semi_sync
-    trains_on = sync.traits.shared_anchor and sync.trains_through_faults(
-        is_elastic=config.data.assignment == ELASTIC
-    )
-    return _share_in_flight(config) * (trains_on and not _keeps_sent_fragments(config))
+    is_elastic = config.data.assignment == ELASTIC
+    return sync.traits.shared_anchor and sync.trains_through_faults(is_elastic=is_elastic)
 
 
 def shard_size(config: RunConfig, parameters: int, world: int) -> int:
@@ -121,6 +118,8 @@ def gateway_memory(config: RunConfig, parameters: int, gateways: int = 1) -> Byt
     if config.transport.traits.peer_to_peer:
         whole = 2 * up + down if has_owners(sync) else sync.num_islands * up
         items["peers' payloads"] = max(0, share * parameters * whole - items["payloads"])
+    if _trains_through_faults(config):
+        items["empty slots after an outage"] = (1 - share) * parameters * up / gateways
     return _nonzero(items)
 
 
@@ -129,12 +128,13 @@ def rank_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     traits = config.semi_sync.traits
     shard = shard_size(config, parameters, world)
     inner = inner_state(config, shard)
+    # In an outage, an island needs them even if it has no overlap.
+    keeps_sent = _keeps_sent_fragments(config) or _trains_through_faults(config)
     compares = traits.outer_loop and config.semi_sync.guard.judges_loss
     return _nonzero(
         {
             "staging": FLOAT32 * shard * _share_unmerged(config) * (not traits.standalone),
-            "sent fragments": FLOAT32 * shard * _share_in_flight(config) * _keeps_sent_fragments(config),
-            "fragments overdue in an outage": FLOAT32 * shard * _share_overdue(config),
+            "sent fragments": FLOAT32 * shard * _share_in_flight(config) * keeps_sent,
             "reference parameters": FLOAT32 * shard * traits.hub_clock,
             "the guard's comparison": shard * weight_bytes(config) * compares,
             "checkpoint copy": inner * _saves_in_background(config),
