@@ -146,9 +146,10 @@ class StreamingLoop:
 
     def _follow_fastest(self, pace: PaceKeeper, step: int) -> int:
         loop = self._loop
-        # The others cannot get far past a slot that this island has yet to send, except during an outage.
-        is_outage = any(flight.overdue for flight in loop.flights)
-        limit = loop.clock.last_step if is_outage else loop.clock.due(loop.next_slot)
+        # The others report it if they get past a slot that this island has yet to send, except without the hub.
+        is_overdue = any(flight.overdue for flight in loop.flights)
+        is_cut_off = is_overdue and self._calls.ask(lambda gateway: gateway.transport.is_cut_off)
+        limit = loop.clock.last_step if is_cut_off else loop.clock.due(loop.next_slot)
         return self._skip_to(step, pace.end_step(step, limit))
 
     def _follow_outage(self, step: int) -> int:
