@@ -45,6 +45,8 @@ class TokenizerRecord:
     bos_id: Natural | None
     """None if the tokenizer names no BOS token, or the documents were prepared without it."""
     eos_id: Natural
+    settings_sha256: str = ""
+    """See ``CorpusTokenizer.settings_sha256``; "" in a corpus from before 1.0. It takes no part in the digest."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -97,7 +99,7 @@ class Manifest:
 
     def to_json(self) -> str:
         """Text of manifest.json; the same for equal manifests."""
-        record = asdict(self) | {"digest": self.digest}
+        record = msgspec.to_builtins(self) | {"digest": self.digest}
         if self.input_format == "auto":
             del record["input_format"]
         return json.dumps(record, indent=2, sort_keys=True) + "\n"
@@ -105,8 +107,13 @@ class Manifest:
 
 def sha256_file(path: Path) -> str:
     """SHA-256 of a file as hex, read in pieces."""
-    with open(path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+    hashed = hashlib.sha256()
+    with open(
+        path, "rb", buffering=0
+    ) as file:  # ``file_digest`` would clear a large buffer for each small file
+        while piece := file.read(1 << 18):
+            hashed.update(piece)
+    return hashed.hexdigest()
 
 
 class _Versioned(msgspec.Struct):

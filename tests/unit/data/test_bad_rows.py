@@ -13,7 +13,6 @@ from torchtitan_diloco import cli
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.preparing import prepare as prepare_module
 from torchtitan_diloco.data.preparing.documents import DocumentReader
-from torchtitan_diloco.data.preparing.sources import cut_into_chunks
 from torchtitan_diloco.errors import UserError
 
 
@@ -72,7 +71,6 @@ def test_the_limit_covers_all_files_and_parts(tmp_path: Path, monkeypatch, capsy
     assert prepare("good", 0) == (0, [])
     if in_parts:
         monkeypatch.setattr(prepare_module, "CHUNK_BYTES", 300)
-        monkeypatch.setattr(prepare_module, "cut_into_chunks", lambda sources: cut_into_chunks(sources, 300))
     assert prepare("bad", 0) == (2, [20])
     assert prepare("bad", 2) == (2, [20, 40, 20])
     assert not Path("bad").exists() and any(Path().glob(".bad.parts/*.npy")) == in_parts

@@ -16,7 +16,8 @@ import pytest
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.preparing import parsers, sources
+from torchtitan_diloco.data import splits
+from torchtitan_diloco.data.preparing import parsers
 from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
@@ -188,12 +189,13 @@ def test_a_mixed_folder_is_refused(shards: str, names: list[str], capsys: pytest
 
 
 def test_a_corpus_that_holds_an_evaluation_file_stays_usable(shards: str) -> None:
-    for name in ("test_pilots.jsonl", "web.val.jsonl"):
-        Path("shards", name).write_bytes(JSONL)
+    for count, name in enumerate(("test_pilots.jsonl", "web.val.jsonl"), 2):
+        Path("shards", name).write_bytes(JSONL * count)
     with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(sources, "_EVALUATION", re.compile("$^"))
+        earlier_release.setattr(splits, "_EVALUATION", re.compile("$^"))
         digest = ensure_prepared("out", "shards", TOKENIZER, 8).digest
     assert ensure_prepared("out", "shards", TOKENIZER, 8).digest == digest
+    assert prepare(["shards"], TOKENIZER, 8, "out").digest == digest
     Path("shards/web.val.jsonl").unlink()
     assert prepare(["shards"], TOKENIZER, 8, "other").digest != digest  # a title may begin with "test"
 

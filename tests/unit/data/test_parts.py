@@ -1,5 +1,6 @@
 """Parallel preparation matches serial preparation and resumes after a kill."""
 
+import gzip
 import json
 import signal
 import subprocess
@@ -16,11 +17,10 @@ from datasets import Dataset
 from tests.helpers.documents import numbered_documents
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.data.preparing import prepare as prepare_module
-from torchtitan_diloco.data.preparing import sources as chunks_module
+from torchtitan_diloco.data.preparing.chunks import Chunk, survey
 from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.parts import Parts
 from torchtitan_diloco.data.preparing.prepare import prepare, verify
-from torchtitan_diloco.data.preparing.sources import Sources, cut_into_chunks
 from torchtitan_diloco.errors import UserError
 
 DOCUMENTS = [f"{text}\nw5 w6" if i % 3 == 0 else text for i, text in enumerate(numbered_documents(300))]
@@ -42,14 +42,13 @@ def write(folder: Path, kind: str) -> Path:
 @pytest.fixture
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prepare_module, "CHUNK_BYTES", 500)
-    monkeypatch.setattr(prepare_module, "cut_into_chunks", lambda sources: cut_into_chunks(sources, 500))
 
 
 @pytest.mark.parametrize("kind", ["txt", "jsonl", "parquet"])
 @pytest.mark.parametrize("size", [1, 57, 500, 10**9])
 def test_chunks_hold_every_document_once_and_in_order(tmp_path: Path, kind: str, size: int) -> None:
     file = write(tmp_path, kind)
-    found = cut_into_chunks(Sources.find([file], "text", "input"), size)
+    found = survey([Chunk(file, None, file.stat().st_size)], DocumentReader, size).chunks
     assert len(found) > 3 or size == 10**9 or kind == "parquet"
     documents: list[str] = []
     for chunk in found:
@@ -96,11 +95,9 @@ def test_a_table_without_text_is_refused(tokenizer_dir: Path, tmp_path: Path) ->
 
 SLOW = """
 import sys, time
-from torchtitan_diloco.data.preparing import sources as chunks
 from torchtitan_diloco.data.preparing import parts
 from torchtitan_diloco.data.preparing import prepare
 prepare.CHUNK_BYTES = 500
-prepare.cut_into_chunks = lambda sources: chunks.cut_into_chunks(sources, 500)
 read = parts._read_part
 def slowly(path):
     time.sleep(0.05)
@@ -156,7 +153,6 @@ def test_parts_of_another_request_are_not_used(
 
 
 def test_chunks_are_not_cut_in_files_that_can_only_be_read_from_the_begin(tmp_path: Path) -> None:
-    (tmp_path / "a.txt.gz").write_bytes(b"x" * 100)
-    assert [
-        c.part for c in chunks_module.cut_into_chunks(Sources.find([tmp_path / "a.txt.gz"], "text", "i"), 10)
-    ] == [None]
+    (file := tmp_path / "a.txt.gz").write_bytes(gzip.compress(b"x\n\n" * 100))
+    whole = Chunk(file, None, file.stat().st_size)
+    assert survey([whole], DocumentReader, 10).chunks == [whole]

@@ -22,8 +22,8 @@ import pytest
 
 from tests.helpers.documents import numbered_documents
 from torchtitan_diloco.data.corpus import Corpus
+from torchtitan_diloco.data.preparing import packing, sources
 from torchtitan_diloco.data.preparing import prepare as prepare_module
-from torchtitan_diloco.data.preparing import sources
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare, verify
 from torchtitan_diloco.errors import UserError
 
@@ -52,7 +52,7 @@ def test_the_same_input_gives_the_same_bytes_anywhere(
     (tmp_path / "elsewhere").mkdir()
     moved = shutil.copy(text_file, tmp_path / "elsewhere")
     # Other piece sizes must not show either; they stand for another machine.
-    monkeypatch.setattr(sources, "BATCH_DOCUMENTS", 7)
+    monkeypatch.setattr(packing, "_BATCH_DOCUMENTS", 7)
     second = prepare([moved], tokenizer_dir, SEQ_LEN, tmp_path / "b" / "other name")
     assert contents(tmp_path / "a" / "corpus") == contents(tmp_path / "b" / "other name")
     assert first == second and first.digest == second.digest
@@ -219,6 +219,7 @@ def test_a_value_of_the_wrong_type_anywhere_in_a_manifest_is_named_with_its_fiel
     assert len(cases) > 100
     # Text that the digest does not cover may be any text; of the files, `verify` finds what is wrong.
     free = [("text_key",), ("tokenizer", "path"), ("sources", 0, "name"), ("sources", 0, "sha256")]
+    free.append(("tokenizer", "settings_sha256"))
     for i, record in enumerate(whole["files"]):
         free += [
             ("files", i, key)

@@ -40,7 +40,9 @@ def tokenized(tmp_path, monkeypatch) -> list[int]:
     monkeypatch.setattr(
         parts,
         "_make_part",
-        lambda chunk, *rest: numbers.append(int(chunk.path.name[:2])) or make_part(chunk, *rest),
+        lambda group, *rest: (
+            numbers.extend(int(chunk.path.name[:2]) for chunk in group) or make_part(group, *rest)
+        ),
     )
     monkeypatch.setattr(parts, "ProcessPoolExecutor", lambda _, __, *start: ThreadPoolExecutor(1, "", *start))
     monkeypatch.setenv("TOKENIZERS_PARALLELISM", "false")  # a worker sets it
@@ -123,11 +125,12 @@ def test_a_mistyped_sequence_length_discards_no_work(prepared, tokenized):
 
 
 def test_the_numbered_parts_of_an_earlier_release_are_used(prepared, tokenized, monkeypatch):
-    def as_released(folder, recipe, chunks, key, *_):
+    def as_released(folder, recipe, groups, _, hashes):
+        key = parts.identity(recipe, [chunk for (chunk,) in groups], list(hashes.values()))
         (folder / "key").write_text(key)
         parts._start_worker(recipe)
         for number in range(FILES - 1):
-            parts._make_part(chunks[number], folder / f"part-{number:06d}.npy", 0)
+            parts._make_part(groups[number], folder / f"part-{number:06d}.npy", 0)
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:

@@ -224,10 +224,13 @@ def test_what_other_tools_leave_in_a_folder_is_skipped(tmp_path, opened):
     assert opened(tmp_path / "web").digest == digest
 
 
-def test_copies_within_a_source_are_reported(tmp_path, opened, caplog):
-    shutil.copy(write_folder(tmp_path, "olmo")[0], tmp_path / "part-9.npy")
-    opened(tmp_path)
-    assert f"part-9.npy equals {tmp_path}/part-0.npy" in caplog.text
+def test_a_few_copies_within_a_source_are_reported_and_more_are_suspect(tmp_path, opened, caplog):
+    write_tokens(tmp_path / "large", documents_of(7, 4000), "olmo")
+    shutil.copy(write_tokens(tmp_path / "small-0", documents_of(8, 2), "olmo"), tmp_path / "small-1.npy")
+    assert not opened(tmp_path).suspicions
+    assert f"small-1.npy equals {tmp_path}/small-0.npy" in caplog.text
+    shutil.copy(tmp_path / "large.npy", tmp_path / "large_backup.npy")
+    assert f"large_backup.npy equals {tmp_path}/large.npy" in opened(tmp_path / "*.npy").suspicions
 
 
 def test_a_pattern_without_matches_is_absent(tmp_path, opened):

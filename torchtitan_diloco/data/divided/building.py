@@ -1,17 +1,20 @@
 """Write the index of a divided corpus, and make its parts: by tokenizing text, or by linking files that hold tokens."""
 
 import hashlib
+import logging
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import msgspec
 
+from torchtitan_diloco.data import selection
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.divided.index import (
+    COMMON,
     INDEX,
     Division,
     File,
@@ -26,33 +29,38 @@ from torchtitan_diloco.data.divided.parts import (
     check_part,
     held_parts,
     missing_parts,
+    repeats_across_parts,
     require_files,
     require_inputs,
     token_entries,
 )
 from torchtitan_diloco.data.manifest import FILE_NAME, Counts, FileRecord
-from torchtitan_diloco.data.preparing.formats import Format, format_suffix
+from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import default_format
-from torchtitan_diloco.data.preparing.sources import METADATA, Sources, is_dataset_name
+from torchtitan_diloco.data.preparing.sources import Sources, is_dataset_name
 from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import (
-    FORMATS,
     Location,
     companions,
     is_token_source,
-    require_one_kind,
-    require_one_split,
 )
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Absent, UserError, os_reason
 from torchtitan_diloco.util.files import appearing_folder, write_whole
 from torchtitan_diloco.util.units import first_names
 
+logger = logging.getLogger(__name__)
+
 _INPUT, _LIST, _OUTPUT = "--input", "--list", "--output"
 _LINE = re.compile(r"(?:([0-9a-fA-F]{64})[ \t]+)?(\d{1,18})[ \t]+(\S.*)", re.ASCII)
+_LONGEST_LINE = 1 << 13  # characters; Linux allows a path half of that
+_EDIT_LIST = "remove the files that are not for training from the list"
 
 Tokenize = Callable[[Sequence[Path], Path, Callable[[Sequence[FileRecord]], None]], object]
-"""Prepares these inputs into this folder, after it has passed their records to the function."""
+"""Prepares these inputs into this folder, after it has passed their records to the function.
+
+Without inputs, it only compares its options with the corpus in the folder, as `prepare` does.
+"""
 
 
 def divide(given: str, output: Path) -> Division:
@@ -86,7 +94,7 @@ def divide(given: str, output: Path) -> Division:
         make = partial(_link_tokens, root)
     else:
         files = _hashed_text(given, root, output)
-    division = _store(Division.of(files, kind, _INPUT), output)
+    division = _store(Division.of(files, kind, _INPUT), output, _INPUT)
     for number, part in enumerate(division.parts):
         if make and not part_folder(output, number).exists():
             _publish(partial(make, part), part_folder(output, number))
@@ -106,7 +114,7 @@ def _is_text_pattern(given: str) -> bool:
     place = Location.of(given)
     is_pattern = place.selection and not place.is_single
     return bool(is_pattern) and not any(
-        file.suffix in FORMATS
+        file.suffix in selection.FORMATS
         for pattern in (place.selection, f"{place.selection}.bin", f"{place.selection}/**/*")
         for file in place.root.glob(pattern)
     )
@@ -124,30 +132,62 @@ def _hashed_text(given: str, root: Path, output: Path) -> list[File]:
 
 def divide_listed(listing: Path, output: Path) -> Division:
     """Divide the files in a list, whose lines are "[SHA256] BYTES NAME". Raises UserError."""
+    files = _read_list(listing)
+    where = f"{_LIST}: {listing}"
+    selection.require_finished(files, where)
+    tokens = selection.token_files(filter(selection.is_visible, files))
+    if absent := [name for name in tokens if name not in files]:
+        raise UserError(
+            f"{where} lacks {first_names(absent, NAMED)}, but has a file that describes it; add the one, or remove the other"
+        )
+    names = tokens or _listed_text(list(files))
+    selection.require_one_format(names, where, _EDIT_LIST)
+    selection.require_one_split(names, where, _EDIT_LIST)
+    chosen = [_with_companions(files[name], lambda path: path.as_posix() in files) for name in names]
+    return _store(Division.of(chosen, "tokens" if tokens else "text", _LIST), output, _LIST)
+
+
+def _listed_text(listed: Sequence[str]) -> list[str]:
+    names, skipped = selection.text_files(listed)
+    if skipped:
+        logger.warning("%s", selection.skipped_note(list(map(Path, skipped))))
+    # In a folder from ``Dataset.save_to_disk``, state.json only lists the shards.
+    states = {Path(name).with_name("state.json").as_posix() for name in names if name.endswith(".arrow")}
+    return [name for name in names if name not in states]
+
+
+def _read_list(listing: Path) -> dict[str, File]:
+    """Return the files of a list by name. Raises UserError at its first bad line."""
+    files: dict[str, File] = {}
+    for number, line in enumerate(_lines(listing), 1):
+        if not line.strip():
+            continue
+        match = _LINE.fullmatch(line.strip()) if len(line) < _LONGEST_LINE else None
+        name = Path(match[3]).as_posix() if match else ""
+        if not match or not is_inside(name) or name in files:
+            raise UserError(
+                f"{_LIST}: line {number} of {listing} is {line.strip()[:100]!r}; give each file once, as its size in "
+                "bytes and its relative path, with an optional SHA-256 before them"
+            )
+        files[name] = File(name, int(match[2]), (match[1] or "").lower())
+    return files
+
+
+def _lines(listing: Path) -> Iterator[str]:
+    """Yield lines of a bounded length, because the file may be a corpus that was given by mistake."""
     try:
-        lines = listing.read_text(encoding="utf-8-sig").split("\n")
+        with open(listing, encoding="utf-8-sig") as file:
+            yield from iter(partial(file.readline, _LONGEST_LINE), "")
     except (OSError, UnicodeError) as error:
         raise UserError(f"{_LIST}: cannot read {listing} as UTF-8 text ({error})") from error
-    files: dict[Path, File] = {}
-    for number, line in enumerate(map(str.strip, lines), 1):
-        match = _LINE.fullmatch(line)
-        if line and not (match and is_inside(Path(match[3]).as_posix()) and Path(match[3]) not in files):
-            raise UserError(
-                f"{_LIST}: line {number} of {listing} is {line[:100]!r}; give each file once, as its size in bytes "
-                "and its relative path, with an optional SHA-256 before them"
-            )
-        if match:
-            files[Path(match[3])] = File(Path(match[3]).as_posix(), int(match[2]), (match[1] or "").lower())
-    tokens = [path for path in files if path.suffix in FORMATS]
-    paths = tokens or [path for path in files if not (METADATA.fullmatch(path.name) or path.name[0] == ".")]
-    require_one_kind(listing, "formats", {format_suffix(path): path for path in paths}, _LIST)
-    require_one_split(listing, {path.as_posix(): path for path in paths}, _LIST)
-    chosen = [_with_companions(files[path], files.__contains__) for path in paths]
-    return _store(Division.of(chosen, "tokens" if tokens else "text", _LIST), output)
 
 
-def _store(division: Division, output: Path) -> Division:
+def _store(division: Division, output: Path, setting: str) -> Division:
     """Write the index. An existing one stays, because runs and other sites depend on it."""
+    if found := selection.copies([file for part in division.parts for file in part], division.parts[COMMON]):
+        if found.severity == "error" and not is_divided(output):
+            raise selection.CopiedFiles(f"{setting}: {found.message}; leave the copies out")
+        logger.warning("%s: %s", setting, found)
     try:
         output.mkdir(parents=True, exist_ok=True)
         if not any(entry.name[0] != "." for entry in output.iterdir()):
@@ -182,6 +222,8 @@ def prepare_share(inputs: Sequence[str], output: Path, share: str, tokenize: Tok
         raise UserError(
             f"{_OUTPUT}: {output} was divided after its preparation; copy its parts with `data push`"
         )
+    if division.kind != "tokens":
+        _require_options(output, division, tokenize)
     needed = [file for number in missing for file in division.parts[number]]
     if absent := [name for file in needed for name in file.names if not os.path.isfile(root / name)]:
         raise Absent(
@@ -197,7 +239,20 @@ def prepare_share(inputs: Sequence[str], output: Path, share: str, tokenize: Tok
             check = partial(require_inputs, files, where=root, setting=_INPUT)
             tokenize([root / file.name for file in files], folder, check)
         check_part(output, division, number, _OUTPUT, scan=True)
-    return [part_folder(output, number) for number in numbers]
+    folders = {number: part_folder(output, number) for number in numbers}
+    if repeats := repeats_across_parts(output, folders, share, _OUTPUT):
+        logger.warning("%s", repeats)
+    return list(folders.values())
+
+
+def _require_options(output: Path, division: Division, tokenize: Tokenize) -> None:
+    """Raise UserError unless ``tokenize`` has the options of the first part here. `check_part` compares the others."""
+    folders = [part_folder(output, number) for number in range(len(division.parts))]
+    if made := next((folder for folder in folders if (folder / FILE_NAME).exists()), None):
+        try:
+            tokenize([], made, lambda records: None)
+        except UserError as error:
+            raise type(error)(f"{error}. All parts of {output} need the same options at all sites") from error
 
 
 def _publish(fill: Callable[[Path], None], target: Path) -> None:

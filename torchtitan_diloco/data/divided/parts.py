@@ -9,6 +9,7 @@ import hashlib
 import os
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
 
@@ -19,10 +20,12 @@ from torchtitan_diloco.data.corpus import Samples, Sequences, read_mixed
 from torchtitan_diloco.data.divided.index import COMMON, SHARDS, Division, File, load_division, part_folder
 from torchtitan_diloco.data.manifest import FileRecord, Manifest, load_manifest, verify_sizes
 from torchtitan_diloco.data.reading.streams import Part
+from torchtitan_diloco.data.selection import copies
+from torchtitan_diloco.data.stamp import verify_once
 from torchtitan_diloco.data.tokens.formats import TokenFile
 from torchtitan_diloco.data.tokens.listing import SETTING
-from torchtitan_diloco.data.tokens.source import TokenSource
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.data.tokens.source import TokenSource, repeated_text
+from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.util.units import first_names
 
 NAMED = 5
@@ -35,7 +38,7 @@ def checked_parts(
     """Return the folders of a share's parts, by number.
 
     Args:
-        scan: Hash the token files that have no stamp. Otherwise, only their names and sizes are compared.
+        scan: Hash the files that have no stamp. Otherwise, only their names and sizes are compared.
 
     Raises:
         UserError: A part or one of its files is missing, or is not the one in the index.
@@ -90,9 +93,11 @@ def _compare_part(path: str | Path, division: Division, number: int, setting: st
         found = token_entries(source.verify() if scan else source.describe(), folder)
         require_files(division.parts[number], found, folder, setting)
         return
-    manifest = verify_sizes(folder, setting=setting)
+    manifest = (verify_once if scan else verify_sizes)(folder, setting=setting)
     require_inputs(division.parts[number], manifest.sources, folder, setting)
-    if _options(manifest) != _options(load_manifest(part_folder(path, COMMON), setting=setting)):
+    common = load_manifest(part_folder(path, COMMON), setting=setting)
+    known_settings = {manifest.tokenizer.settings_sha256, common.tokenizer.settings_sha256} - {""}
+    if _options(manifest) != _options(common) or len(known_settings) > 1:
         raise UserError(
             f"{setting}: {folder} was prepared with another --tokenizer, --seq-len, --bos, --text-key or --format than "
             f"{part_folder(path, COMMON)}; remove it, and prepare it with the same options"
@@ -102,6 +107,45 @@ def _compare_part(path: str | Path, division: Division, number: int, setting: st
 def _options(manifest: Manifest) -> tuple[object, ...]:
     tokenizer = manifest.tokenizer
     return tokenizer.sha256, tokenizer.bos_id, manifest.seq_len, manifest.text_key, manifest.input_format
+
+
+def repeats_across_parts(
+    path: str | Path, folders: Mapping[int, Path], share: str, setting: str = SETTING
+) -> str:
+    """Say which text is twice in these verified parts, as a check of the undivided corpus would; "" if none is."""
+    division = load_division(path, setting)
+    divide_again = "divide the corpus again without the copies"
+    if division.kind == "tokens":
+        sources = {number: TokenSource(folder, setting) for number, folder in folders.items()}
+        if sources[COMMON].file_list.is_accepted():
+            return ""
+        # Folders and numbered series show only under the names that the files had in the undivided corpus.
+        files = {
+            number: [replace(file, path=file.path.relative_to(folders[number])) for file in source.describe()]
+            for number, source in sources.items()
+        }
+        found = next(repeated_text([file for part in files.values() for file in part], files[COMMON]), None)
+        accept = (
+            f"torchtitan-diloco data verify {shlex.quote(str(path))} --share {shlex.quote(share)} --accept"
+        )
+        remedy = f"{divide_again}, or run `{accept}` if the files are sound"
+        return Finding(f"{setting}: in {path}, {found.message}", remedy) if found else ""
+    # A list may have lacked the hashes that the manifests have.
+    manifests = {number: load_manifest(folder, setting=setting) for number, folder in folders.items()}
+    inputs = {
+        number: [
+            replace(record, name=file.name)
+            for record, file in zip(one.sources, division.parts[number], strict=True)
+        ]
+        for number, one in manifests.items()
+    }
+    whole = manifests[COMMON].input_format == "file"
+    found = copies([file for part in inputs.values() for file in part], inputs[COMMON], whole=whole)
+    return (
+        Finding(f"{setting}: in {path}, {found.message}", divide_again)
+        if found and found.severity == "error"
+        else ""
+    )
 
 
 def token_entries(files: Iterable[TokenFile], root: Path) -> list[File]:

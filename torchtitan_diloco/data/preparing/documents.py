@@ -3,6 +3,7 @@
 import codecs
 import io
 import json
+import os
 import re
 import shlex
 import sys
@@ -88,12 +89,18 @@ class DocumentReader:
     def format(self) -> Format:
         """The requested or detected format."""
         try:
-            with open(self._path, "rb") as file, decompressed(file, self.compression) as stream:
-                return detect_format(stream.read(HEAD_BYTES), self._path, self._text_key, self._requested)
+            return detect_format(self._head(), self._path, self._text_key, self._requested)
         except BadInput as error:
             raise self._error(error.line, str(error)) from error
         except READ_ERRORS as error:
             raise self._error(1, self._unreadable(error)) from error
+
+    def _head(self) -> bytes:
+        """Return the start of the decompressed contents, without moving the stream."""
+        if not self.compression:
+            return os.pread(self._raw.fileno(), HEAD_BYTES, 0)
+        with open(self._path, "rb") as file, decompressed(file, self.compression) as stream:
+            return stream.read(HEAD_BYTES)
 
     @property
     def is_table(self) -> bool:

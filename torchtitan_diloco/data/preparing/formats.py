@@ -5,6 +5,7 @@ import gzip
 import io
 import json
 import lzma
+import os
 import re
 import zlib
 from collections.abc import Callable
@@ -41,6 +42,9 @@ _COMPRESSION_MAGIC = {
     "xz": rb"\xfd7zXZ\x00",
     "lz4": rb"\x04\x22\x4d\x18",
 }
+_ANY_COMPRESSION = re.compile(
+    b"|".join(b"(?P<%s>%s)" % (name.encode(), magic) for name, magic in _COMPRESSION_MAGIC.items())
+)
 _COMPRESSION_SUFFIXES = {
     ".gz": "gzip",
     ".zst": "zstd",
@@ -56,6 +60,7 @@ _UNSUPPORTED = {
     rb"version https://git-lfs": "a Git LFS pointer; fetch the data with `git lfs pull`",
     rb"\xff\xfe|\xfe\xff": "not UTF-8 text but UTF-16; convert it with `iconv -f utf-16 -t utf-8`",
 }
+_UNSUPPORTED_MAGIC = {re.compile(magic, re.DOTALL): problem for magic, problem in _UNSUPPORTED.items()}
 
 
 class BadInput(ValueError):
@@ -76,8 +81,8 @@ def reject_row(line: int, problem: str) -> None:
 
 def detect_compression(head: bytes, path: Path) -> str | None:
     """Return the codec of a file that starts with ``head``, or None."""
-    by_content = (name for name, magic in _COMPRESSION_MAGIC.items() if re.match(magic, head))
-    return next(by_content, _COMPRESSION_SUFFIXES.get(path.suffix.lower()))
+    found = _ANY_COMPRESSION.match(head)
+    return found.lastgroup if found else _COMPRESSION_SUFFIXES.get(path.suffix.lower())
 
 
 def decompressed(file: BinaryIO, compression: str | None) -> BinaryIO:
@@ -93,13 +98,15 @@ def decompressed(file: BinaryIO, compression: str | None) -> BinaryIO:
     return io.BufferedReader(cast(io.RawIOBase, stream), HEAD_BYTES)
 
 
-def format_suffix(path: Path) -> str:
+def format_suffix(path: str | Path) -> str:
     """Return the lowercase extension, ignoring that of the compression."""
-    inner = Path(path.stem) if path.suffix.lower() in _COMPRESSION_SUFFIXES else path
-    return inner.suffix.lower()
+    stem, suffix = os.path.splitext(os.fspath(path).lower())
+    if suffix in _COMPRESSION_SUFFIXES:
+        suffix = os.path.splitext(stem)[1]
+    return "" if suffix == "." else suffix
 
 
-def is_code(path: Path) -> bool:
+def is_code(path: str | Path) -> bool:
     """Return whether a file's name marks it as code or markup, in which a blank line ends nothing."""
     return bool(_CODE_SUFFIX.fullmatch(format_suffix(path)))
 
@@ -122,11 +129,10 @@ def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "a
 
     Raises BadInput if the format is unsupported or ambiguous.
     """
-    suffix = format_suffix(path)
     if requested == "whole-code":
         requested = "file" if is_code(path) else "auto"
-    for magic, problem in _UNSUPPORTED.items():
-        if re.match(magic, head, re.DOTALL):
+    for magic, problem in _UNSUPPORTED_MAGIC.items():
+        if magic.match(head):
             raise BadInput(1, problem)
     is_binary = head.count(0) > 1 + len(head) // 20
     if requested == "file" and is_binary:
@@ -136,6 +142,7 @@ def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "a
         )
     if requested != "auto":
         return requested
+    suffix = format_suffix(path)
     if head.startswith((b"ARROW1\0\0", b"\xff\xff\xff\xff")):
         return "arrow"
     if head.startswith(b"PAR1\x15") or suffix == ".parquet":

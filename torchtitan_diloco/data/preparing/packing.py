@@ -165,6 +165,8 @@ class Packer:
     def add(self, documents: Iterable[Tokens]) -> list[Block]:
         """Takes documents (BOS and EOS included) or their continuations, and returns the blocks that are full now."""
         usable = [document for document in documents if document.size > 1]
+        if not usable:
+            return []
         lengths = np.array([document.size - 1 for document in usable], dtype=np.int64)
         starts = self.pending + np.cumsum(lengths) - lengths
         starts = starts[[not isinstance(document, Continuation) for document in usable]]

@@ -1,4 +1,4 @@
-"""Tokenises chunks in worker processes. Every finished chunk is a file, so a killed preparation can resume.
+"""Tokenises groups of chunks in worker processes. Each gives a file, its *part*, so a killed preparation can resume.
 
 Workers import neither torch nor TorchTitan. Each has one thread of the tokenizers library: reading, tokenising and the
 conversion of ids then all run in parallel, where the library's own threads leave the last to one core.
@@ -8,22 +8,23 @@ import hashlib
 import json
 import multiprocessing
 import os
-import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
 
+from torchtitan_diloco.data.preparing.chunks import Chunk, Group, GroupReader
 from torchtitan_diloco.data.preparing.documents import DocumentReader, count_lines
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.packing import Continuation, Encoder, Tokens
 from torchtitan_diloco.data.preparing.parsers import BadRows, TooManyBadRows
-from torchtitan_diloco.data.preparing.sources import Chunk
+from torchtitan_diloco.store.migrations.corpora import bad_rows_of_part, rename_numbered_parts
 from torchtitan_diloco.util.files import sync
 from torchtitan_diloco.util.runtime import report_only, start_thread
 
@@ -58,44 +59,37 @@ def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) ->
 class Parts:
     """Tokenised parts in ``folder``, including any left by an interrupted preparation.
 
-    With ``hashes`` of the input files, a part stays valid when other files change. ``key`` is the `identity` of all.
+    A part is named after the ``hashes`` of its input files, so it stays valid when other files change.
     """
 
     def __init__(
         self,
         folder: Path,
         recipe: Recipe,
-        chunks: Sequence[Chunk],
-        key: str,
-        bad_rows: BadRows | None = None,
-        hashes: Mapping[Path, str] | None = None,
+        groups: Sequence[Group],
+        bad_rows: BadRows,
+        hashes: Mapping[Path, str],
     ) -> None:
-        self._bad_rows = bad_rows or BadRows(recipe.setting)
+        self._bad_rows = bad_rows
         self._counted: dict[Path, tuple[int, int]] = {}  # bytes and lines
-        self._folder, self._recipe, self._chunks = folder, recipe, chunks
+        self._folder = folder
+        self._recipe = recipe
+        self._groups = groups
         folder.mkdir(exist_ok=True)
-        self.names = list(_names(recipe, chunks, lambda path: hashes[path] if hashes else key))
-        """For each chunk, a name that stands for the contents of its part."""
-        self._adopt_numbered(key)
+        self.names = list(_names(recipe, groups, hashes))
+        """For each group, a name that stands for the contents of its part."""
+        rename_numbered_parts(folder, partial(_names_by_chunk, recipe, groups, hashes))
         wanted = set(self.names)
         for file in list(folder.glob("part-*")):
             if file.stem not in wanted or file.suffix == ".tmp":
                 file.unlink()
-        self.found = sum(self._path(number).exists() for number in range(len(chunks)))
+        self.found = sum(self._path(number).exists() for number in range(len(groups)))
         """Number of parts that already exist."""
         self.skipped = 0
         """Null or empty records in the parts read so far."""
 
     def _path(self, number: int) -> Path:
         return self._folder / f"{self.names[number]}.npy"
-
-    def _adopt_numbered(self, key: str) -> None:
-        """Rename the parts of releases up to 0.5.0, which have one key for all of them."""
-        stamp = self._folder / "key"
-        if stamp.exists() and stamp.read_text() == key:
-            for file in list(self._folder.glob("part-??????.*")):
-                file.rename(file.with_stem(self.names[int(file.stem.removeprefix("part-"))]))
-        stamp.unlink(missing_ok=True)
 
     def discard(self, number: int) -> None:
         """Delete a part's tokens. Its malformed rows stay, since every attempt counts them."""
@@ -104,9 +98,9 @@ class Parts:
     def documents(
         self, workers: int, first: int = 0, on_read: Callable[[int], None] = lambda number: None
     ) -> Iterator[tuple[int, list[Tokens]]]:
-        """Yield (cumulative input bytes, documents) in small batches, in chunk order from ``first`` on.
+        """Yield (cumulative input bytes, documents) in small batches, in order from ``first`` on.
 
-        ``on_read`` gets a chunk's number once the caller has taken all its documents. Propagates worker errors: UserError
+        ``on_read`` gets a part's number once the caller has taken all its documents. Propagates worker errors: UserError
         for unreadable input, OSError for a full disk.
         """
         context = multiprocessing.get_context("spawn")
@@ -114,8 +108,8 @@ class Parts:
             futures: list[Future[None] | None] = [
                 None
                 if n < first or self._path(n).exists()
-                else pool.submit(_make_part, chunk, self._path(n), self._bad_rows.limit)
-                for n, chunk in enumerate(self._chunks)
+                else pool.submit(_make_part, group, self._path(n), self._bad_rows.limit)
+                for n, group in enumerate(self._groups)
             ]
             done = 0
             try:
@@ -123,7 +117,7 @@ class Parts:
                     if future is not None:
                         future.result()
                     self._list_bad_rows(number)
-                    done += self._chunks[number].bytes
+                    done += sum(chunk.bytes for chunk in self._groups[number])
                     if number < first:
                         continue
                     for skipped, documents in _read_part(self._path(number)):
@@ -136,29 +130,40 @@ class Parts:
 
     def _list_bad_rows(self, number: int) -> None:
         """Report a part's malformed rows with their lines in the whole file. Raises TooManyBadRows."""
-        file, chunk = self._path(number).with_suffix(".json"), self._chunks[number]
+        file = self._path(number).with_suffix(".json")
         if not file.exists():
             return
-        offset, rows = json.loads(file.read_text())
-        position, counted = self._counted.get(chunk.path, (0, 0))
+        for index, offset, line, problem in bad_rows_of_part(file.read_text()):
+            path = self._groups[number][index].path
+            self._bad_rows.add(path, self._lines_before(path, offset) + line, problem)
+
+    def _lines_before(self, path: Path, offset: int) -> int:
+        position, counted = self._counted.get(path, (0, 0))
         if offset < position:  # the file is an input twice
             position = counted = 0
-        lines = counted + count_lines(chunk.path, position, offset)
-        self._counted[chunk.path] = offset, lines
-        for line, problem in rows:
-            self._bad_rows.add(chunk.path, lines + line, problem)
-
-    def remove(self) -> None:
-        shutil.rmtree(self._folder, ignore_errors=True)
+        if offset > position:
+            counted += count_lines(path, position, offset)
+        self._counted[path] = offset, counted
+        return counted
 
 
-def _names(recipe: Recipe, chunks: Sequence[Chunk], hash_of: Callable[[Path], str]) -> Iterator[str]:
+def _names(recipe: Recipe, groups: Sequence[Group], hashes: Mapping[Path, str]) -> Iterator[str]:
     common = identity(recipe, [], [])
     seen: Counter[str] = Counter()  # a file may be an input twice
-    for chunk in chunks:
-        record = json.dumps([common, hash_of(chunk.path), chunk.path.suffixes, chunk.part])
-        seen[record] += 1
-        yield f"part-{hashlib.sha256(record.encode()).hexdigest()[:32]}-{seen[record]}"
+    for group in groups:
+        contents = [each for chunk in group for each in (hashes[chunk.path], chunk.path.suffixes, chunk.part)]
+        name = hashlib.sha256(json.dumps([common, *contents]).encode()).hexdigest()[:32]
+        seen[name] += 1
+        yield f"part-{name}-{seen[name]}"
+
+
+def _names_by_chunk(
+    recipe: Recipe, groups: Sequence[Group], hashes: Mapping[Path, str]
+) -> tuple[str, list[str]]:
+    """See `rename_numbered_parts`."""
+    chunks = [chunk for group in groups for chunk in group]
+    names = _names(recipe, [[chunk] for chunk in chunks], hashes)
+    return identity(recipe, chunks, list(hashes.values())), list(names)
 
 
 def _read_part(path: Path) -> Iterator[tuple[int, list[Tokens]]]:
@@ -202,35 +207,32 @@ def _end_with_parent() -> None:
         os._exit(1)
 
 
-def _make_part(chunk: Chunk, target: Path, max_bad_rows: int) -> None:
+def _make_part(group: Group, target: Path, max_bad_rows: int) -> None:
     """Write the part, and its malformed rows beside it. If there are too many of those, write only them."""
     assert _worker is not None
     recipe, encoder = _worker
     bad_rows = []
 
-    def on_bad(line: int, problem: str) -> None:
-        bad_rows.append((line, problem))
+    def on_bad(index: int, line: int, problem: str) -> None:
+        part = group[index].part
+        offset = part[0] if part and not reader.is_table else 0
+        bad_rows.append((index, offset, line, problem))
         if len(bad_rows) > max_bad_rows:
             raise TooManyBadRows(problem)
 
-    reader = DocumentReader(
-        chunk.path,
-        text_key=recipe.text_key,
-        setting=recipe.setting,
-        part=chunk.part,
-        input_format=recipe.input_format,
-        on_bad=on_bad,
+    opener = partial(
+        DocumentReader, text_key=recipe.text_key, setting=recipe.setting, input_format=recipe.input_format
     )
+    reader = GroupReader(group, opener, on_bad)
     temporary = target.with_suffix(".tmp")
     try:
-        with reader, open(temporary, "wb") as file, suppress(TooManyBadRows):
+        with open(temporary, "wb") as file, suppress(TooManyBadRows):
             for batch in encoder.batches(reader.pieces(), _BATCH_CHARACTERS):
                 np.save(file, [-ids.size if isinstance(ids, Continuation) else ids.size for ids in batch])
                 np.save(file, np.concatenate(batch))
             np.save(file, reader.skipped)
         if bad_rows:
-            offset = chunk.part[0] if chunk.part and not reader.is_table else 0
-            target.with_suffix(".json").write_text(json.dumps([offset, bad_rows]))
+            target.with_suffix(".json").write_text(json.dumps(bad_rows))
         if len(bad_rows) <= max_bad_rows:
             sync(temporary)
             os.replace(temporary, target)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import BrokenExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import get_args
 
@@ -34,22 +35,27 @@ from torchtitan_diloco.data.manifest import (
     verify,
     verify_sizes,
 )
-from torchtitan_diloco.data.preparing.formats import Format, is_code
-from torchtitan_diloco.data.preparing.packing import Packer, Tokens
-from torchtitan_diloco.data.preparing.parsers import BadRows
-from torchtitan_diloco.data.preparing.parts import Parts, Recipe, identity
-from torchtitan_diloco.data.preparing.sources import (
-    BATCH_CHARACTERS,
+from torchtitan_diloco.data.preparing.chunks import (
     CHUNK_BYTES,
     Chunk,
+    Group,
+    GroupReader,
+    Survey,
+    group_small,
+    survey,
+)
+from torchtitan_diloco.data.preparing.documents import DocumentReader
+from torchtitan_diloco.data.preparing.formats import Format, is_code
+from torchtitan_diloco.data.preparing.options import Options, as_flags, check_options
+from torchtitan_diloco.data.preparing.packing import Packer, Tokens
+from torchtitan_diloco.data.preparing.parsers import BadRows
+from torchtitan_diloco.data.preparing.parts import Parts, Recipe
+from torchtitan_diloco.data.preparing.sources import (
     SettingNames,
     Sources,
     check_fits,
     check_same_source,
-    cut_into_chunks,
     is_saved_dataset,
-    skipped_note,
-    workers_for,
 )
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
@@ -60,15 +66,19 @@ from torchtitan_diloco.data.preparing.writer import (
     claim_output,
     rows_per_block,
 )
+from torchtitan_diloco.data.selection import BY_PATTERN, CopiedFiles, copies, skipped_note
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
 from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import Absent, UserError, os_reason
 from torchtitan_diloco.util.files import appearing_folder, exclusive, publish, remove_leftovers, write_whole
+from torchtitan_diloco.util.units import first_names
 
 logger = logging.getLogger(__name__)
 
 __all__ = ["Manifest", "Progress", "SettingNames", "ensure_prepared", "load_manifest", "prepare", "verify"]
 
+BATCH_CHARACTERS = 1 << 20
+_NAMED = 5  # files in one message
 _SETTINGS = "settings.txt"
 _WHOLE_CODE = ", with code kept whole"
 """Ends the settings of an unfinished corpus that has the format "whole-code"."""
@@ -89,16 +99,30 @@ class _Job:
     """A validated request, which determines the contents of the corpus."""
 
     sources: Sources
-    tokenizer_dir: str
-    tokenizer_sha256: str
-    seq_len: int
+    options: Options
     settings: SettingNames
     progress: Callable[[Progress], None] | None = field(default=None)
     jobs: int | None = None
     report: Callable[[str], None]
     bad_rows: BadRows
-    omits_bos: bool = False
-    is_bos_default: bool = False
+    refuses_copies: bool
+
+    def files(self) -> list[Chunk]:
+        """Return each input file as one chunk."""
+        sources = self.sources
+        return [
+            Chunk(path, None, one.bytes) for path, one in zip(sources.paths, sources.records, strict=True)
+        ]
+
+    @property
+    def opener(self) -> partial[DocumentReader]:
+        sources = self.sources
+        return partial(
+            DocumentReader,
+            text_key=sources.text_key,
+            setting=sources.setting,
+            input_format=sources.input_format,
+        )
 
 
 def prepare(
@@ -116,11 +140,13 @@ def prepare(
     max_bad_rows: int = 0,
     bos: Bos = "always",
     check_inputs: Callable[[Sequence[FileRecord]], None] = lambda records: None,
+    accepts_copies: bool = False,
 ) -> Manifest:
     """Tokenises and packs `inputs` into the folder `output`, in memory that does not grow with the number of documents.
 
     Args:
         inputs: files (see DocumentReader), folders, glob patterns, ``hf:DATASET`` or ``bundled:NAME``, in order.
+            With none, the other arguments are only compared with the corpus that `output` holds.
         tokenizer_dir: folder, file or Hub name of a Hugging Face tokenizer, or ``bundled:NAME``.
         seq_len: inputs per sequence; rows hold one token more (see packing).
         output: folder to make. Nothing is done if it was already made from the same files and arguments. If another
@@ -130,6 +156,7 @@ def prepare(
         max_bad_rows: malformed rows to skip and report, in all files together.
         bos: see ``data.sources.bos``.
         check_inputs: receives the inputs' sizes and hashes before anything is tokenised, and may raise.
+        accepts_copies: only warn if much of a folder's text is in equal files, as is done for patterns and named files.
         progress: called periodically.
         settings: names of the arguments in messages.
         jobs: processes that tokenise; None = as many as there are cores. Their output survives a kill or an
@@ -152,21 +179,32 @@ def prepare(
         report(f'to train with this tokenizer, set model.hf_assets_path = "{located}"')
         tokenizer_dir = located
     target = Path(output)
+    options = Options(
+        tokenizer_dir=str(tokenizer_dir),
+        seq_len=seq_len,
+        text_key=text_key,
+        input_format=input_format,
+        bos=bos,
+    )
+    is_new = not os.path.exists(target / FILE_NAME)
+    if not (inputs or is_new):
+        return _with_options(target, options, settings)
     _require_apart(inputs, target, settings)
+    tokenizer_sha256(
+        assets.resolve(tokenizer_dir), setting=settings.tokenizer
+    )  # fails before the long hashing
     hashing = Stamp(target / "inputs", []).progress()
-    sources = Sources.find(inputs, text_key, settings.input, input_format or "auto", hashing)
+    sources = Sources.find(inputs, text_key, settings.input, input_format or "auto", hashing, checked=is_new)
+    are_folders = all(map(os.path.isdir, inputs)) and len(set(inputs)) == len(inputs)
     job = _Job(
         sources=replace(sources, input_format=input_format or default_format(target, sources.paths)),
-        tokenizer_dir=str(tokenizer_dir),
-        tokenizer_sha256=tokenizer_sha256(assets.resolve(tokenizer_dir), setting=settings.tokenizer),
-        seq_len=seq_len,
+        options=options,
         settings=settings,
         progress=progress,
         jobs=jobs,
         report=report,
         bad_rows=BadRows(settings.input, max_bad_rows, report),
-        omits_bos=_omits_bos(bos, tokenizer_dir),
-        is_bos_default=bos == "auto",
+        refuses_copies=are_folders and not accepts_copies,
     )
     check_inputs(job.sources.records)
     try:
@@ -200,10 +238,6 @@ def default_format(target: Path, files: Iterable[Path]) -> Format:
     return "whole-code"
 
 
-def _omits_bos(bos: Bos, tokenizer_dir: str | Path) -> bool:
-    return bos != "always" and not vocabulary_of(tokenizer_dir).adds_bos
-
-
 def _work_folder(target: Path) -> Path:
     return target.parent / f".{target.name}.parts"
 
@@ -213,11 +247,11 @@ def _kept(target: Path) -> str:
     return f". The finished parts in {work} will be reused" if os.path.isdir(work) else ""
 
 
-def _require_same_settings(work: Path, job: _Job) -> None:
+def _require_same_settings(work: Path, job: _Job, tokenizer: CorpusTokenizer) -> None:
     """Note the settings of an attempt. Raise UserError if other ones would discard what an earlier attempt has packed."""
     file = work / _SETTINGS
-    settings = f"sequence length {job.seq_len} and the tokenizer with hash {job.tokenizer_sha256[:12]}"
-    settings += " without BOS" * job.omits_bos
+    settings = f"sequence length {job.options.seq_len} and the tokenizer with hash {tokenizer.sha256[:12]}"
+    settings += " without BOS" * tokenizer.omits_bos
     settings += _WHOLE_CODE * (job.sources.input_format == "whole-code")
     has_packed = any(journal.stat().st_size for journal in work.glob("packed-*.jsonl"))
     if has_packed and file.exists() and (earlier := file.read_text(errors="replace")) != settings:
@@ -236,22 +270,26 @@ def _create(target: Path, job: _Job) -> Manifest:
         if not _is_free(target):
             return _existing(target, job)
         work = _work_folder(target)
-        chunks = cut_into_chunks(job.sources)
+        _check_copies(job)
+        found = _survey(job)
+        groups = group_small(found.chunks, CHUNK_BYTES)
+        tokenizer = job.options.tokenizer(job.settings.tokenizer)
         try:
-            if locked and _is_large(job, chunks):
-                _require_same_settings(work, job)
+            if locked and _is_large(job, groups):
+                _require_same_settings(work, job, tokenizer)
                 remove_leftovers(target)
                 folder = claim_output(work)
-                manifest = _fill(folder, job, chunks, work)
+                manifest = _fill(folder, job, tokenizer, groups, work)
                 publish(folder, target)
             else:  # without locks, only the parts are shared with other attempts
                 with appearing_folder(target, clean=locked) as folder:
-                    manifest = _fill(folder, job, chunks, work)
+                    manifest = _fill(folder, job, tokenizer, groups, work)
         except OSError as error:
             if locked or error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
                 raise
             return _existing(target, job)  # without locks, another process was faster
         shutil.rmtree(work, ignore_errors=True)
+        _report_documents(job, found, manifest)
         mark_verified(target, manifest)
         return manifest
 
@@ -266,6 +304,7 @@ def ensure_prepared(
     progress: Callable[[Progress], None] | None = None,
     input_format: Format | None = None,
     bos: Bos = "always",
+    accepts_copies: bool = False,
 ) -> Manifest:
     """The manifest of the corpus at `path`, which is prepared first from `prepare_from` if it is not there.
 
@@ -286,6 +325,7 @@ def ensure_prepared(
                 progress=progress,
                 input_format=input_format,
                 bos=bos,
+                accepts_copies=accepts_copies,
             )
         raise Absent(
             f"{settings.output}: no prepared corpus at {path}; set data.sources.prepare_from, or run\n"
@@ -303,31 +343,6 @@ def ensure_prepared(
         check_same_source(manifest, path, prepare_from)
         check_options(manifest, path, tokenizer_dir, text_key=text_key, input_format=input_format, bos=bos)
     return manifest
-
-
-def check_options(
-    manifest: Manifest,
-    path: str | Path,
-    tokenizer_dir: str | Path,
-    *,
-    text_key: str,
-    input_format: Format | None,
-    bos: Bos,
-) -> None:
-    """Raise UserError if a source with ``prepare_from`` asks for other options than its corpus was made with."""
-    # The defaults accept any corpus, because `data prepare` may have made it with other options.
-    has_bos = manifest.tokenizer.bos_id is not None
-    differs = {
-        ("text_key", "text"): text_key not in ("text", manifest.text_key),
-        ("format", "none" if manifest.input_format == "whole-code" else "auto"): input_format
-        not in (None, "auto", manifest.input_format),
-        ("bos", "always"): bos == "tokenizer" and _omits_bos(bos, tokenizer_dir) and has_bos,
-    }
-    for key, default in filter(differs.get, differs):
-        raise UserError(
-            f"data.sources.{key}: the corpus {path} was prepared with another value; "
-            f'set {key} = "{default}" to use that corpus, or give another path'
-        )
 
 
 def _require_apart(inputs: Sequence[str | Path], target: Path, settings: SettingNames) -> None:
@@ -352,35 +367,26 @@ def _existing(target: Path, job: _Job) -> Manifest:
     if not holds_corpus_files(target) and not is_manifest(target / FILE_NAME):
         what = "holds something other than a prepared corpus" if target.is_dir() else "is a file"
         raise UserError(f"{job.settings.output}: {target} {what}; give another folder")
-    found = verify_sizes(target, setting=job.settings.output)
-    if (found.sources, found.seq_len, found.text_key, found.tokenizer.sha256) != (
-        job.sources.records,
-        job.seq_len,
-        job.sources.text_key,
-        job.tokenizer_sha256,
-    ):
+    verify_sizes(target, setting=job.settings.output)
+    found = _with_options(target, job.options, job.settings)
+    if found.sources != job.sources.records:
         raise UserError(
-            f"{job.settings.output}: {target} holds another corpus (other input, tokenizer or sequence length); "
-            "remove it or give another folder"
-        )
-    if found.input_format != job.sources.input_format:
-        how = (
-            "without --format"
-            if found.input_format == "whole-code"
-            else f"with --format {found.input_format}"
-        )
-        raise UserError(
-            f"{job.settings.output}: {target} was prepared {how}; remove it or give another folder"
-        )
-    vocabulary = vocabulary_of(job.tokenizer_dir)
-    is_optional = vocabulary.bos_id is not None and not vocabulary.adds_bos
-    if is_optional and job.omits_bos != (found.tokenizer.bos_id is None):
-        raise UserError(
-            f"{job.settings.output}: {target} was prepared with another --bos; remove it or give another folder"
+            f"{job.settings.output}: {target} holds another corpus, from other input; remove it or give another folder"
         )
     verify_once(target, setting=job.settings.output)
     job.report(f"{target} is up to date")
     return found
+
+
+def _with_options(target: Path, options: Options, settings: SettingNames) -> Manifest:
+    """Return the manifest of a corpus. Raises UserError if it was prepared with other options."""
+    manifest = load_manifest(target, setting=settings.output)
+    if differences := options.differences(manifest, settings.tokenizer):
+        raise UserError(
+            f"{settings.output}: {target} holds another corpus, which was prepared {as_flags(differences)}; "
+            "remove it or give another folder"
+        )
+    return manifest
 
 
 def _output_problem(error: OSError, target: Path, setting: str) -> str:
@@ -389,24 +395,54 @@ def _output_problem(error: OSError, target: Path, setting: str) -> str:
     return f"{setting}: cannot write {target}: {os_reason(error)} ({error.filename})"
 
 
-def _is_large(job: _Job, chunks: Sequence[Chunk]) -> bool:
+def _check_copies(job: _Job) -> None:
+    if (found := copies(job.sources.records, whole=job.sources.input_format == "file")) is None:
+        return
+    if found.severity == "error" and job.refuses_copies:
+        raise CopiedFiles(f"{job.settings.input}: {found.message}; remove the copies, or {BY_PATTERN}")
+    job.report(f"warning: {found}")
+
+
+def _survey(job: _Job) -> Survey:
+    """Look at the start of each file, and report what will be read. Raises UserError."""
+
+    def opener(path: Path) -> DocumentReader:
+        uncounted = BadRows(job.settings.input, job.bad_rows.limit)  # tokenizing meets these rows again
+        return job.opener(path, on_bad=partial(uncounted.add, path))
+
+    found = survey(job.files(), opener, CHUNK_BYTES)
+    job.report("reading " + ", ".join(f"{count} file(s) as {name}" for name, count in found.formats.items()))
+    if job.sources.skipped:
+        job.report(skipped_note(job.sources.skipped))
+    for path in () if "file" in found.formats else found.empty:
+        job.report(f"warning: {path} holds no documents")
+    return found
+
+
+def _report_documents(job: _Job, found: Survey, manifest: Manifest) -> None:
+    is_text = all(name.startswith("text") for name in found.formats)
+    if is_text and manifest.counts.documents == len(job.sources.paths):
+        job.report("each file is one document; for one document per line, give --format lines")
+    elif job.sources.input_format != "text" and "text" in found.formats:
+        job.report("each blank line has ended a document; to keep each file whole, give --format file")
+
+
+def _is_large(job: _Job, groups: Sequence[Group]) -> bool:
     """Return whether the input is worth worker processes and resumable parts."""
-    return len(chunks) > 1 and job.sources.size > CHUNK_BYTES
+    return len(groups) > 1 and job.sources.size > CHUNK_BYTES
 
 
 def _documents(job: _Job, tokenizer: CorpusTokenizer) -> Iterator[tuple[int, list[Tokens]]]:
     """Yield (input bytes processed, documents) in order, without workers."""
-    encoder, done, skipped = tokenizer.encoder(), 0, 0
-    for path, record in zip(job.sources.paths, job.sources.records, strict=True):
-        with job.sources.open(path, job.bad_rows) as reader:
-            for batch in encoder.batches(reader.pieces(), BATCH_CHARACTERS):
-                yield done + reader.bytes_read, batch
-        done, skipped = done + record.bytes, skipped + reader.skipped
-        yield done, []
-    _report_skipped(job, skipped)
+    paths = job.sources.paths
+    reader = GroupReader(job.files(), job.opener, lambda index, *row: job.bad_rows.add(paths[index], *row))
+    for batch in tokenizer.encoder().batches(reader.pieces(), BATCH_CHARACTERS):
+        yield reader.bytes_read, batch
+    yield job.sources.size, []
+    _report_skipped(job, reader.skipped)
 
 
-def _parts(job: _Job, tokenizer: CorpusTokenizer, chunks: Sequence[Chunk], work: Path) -> Parts:
+def _parts(job: _Job, tokenizer: CorpusTokenizer, groups: Sequence[Group], work: Path) -> Parts:
     recipe = Recipe(
         tokenizer=tokenizer.to_json(),
         splits_special_tokens=tokenizer.splits_special_tokens,
@@ -419,7 +455,7 @@ def _parts(job: _Job, tokenizer: CorpusTokenizer, chunks: Sequence[Chunk], work:
     )
     hashes = [record.sha256 for record in job.sources.records]
     by_path = dict(zip(job.sources.paths, hashes, strict=True))
-    return Parts(work, recipe, chunks, identity(recipe, chunks, hashes), job.bad_rows, by_path)
+    return Parts(work, recipe, groups, job.bad_rows, by_path)
 
 
 def _documents_of_parts(
@@ -438,29 +474,27 @@ def _report_skipped(job: _Job, count: int) -> None:
         job.report(f"warning: skipped {job.bad_rows.count} malformed row(s), listed above")
 
 
-def _fill(folder: Path, job: _Job, chunks: Sequence[Chunk], work: Path) -> Manifest:
+def _fill(
+    folder: Path, job: _Job, tokenizer: CorpusTokenizer, groups: Sequence[Group], work: Path
+) -> Manifest:
     """Writes everything into `folder`. If that is inside `work`, it may hold the start of an earlier attempt."""
-    formats = job.sources.formats()
-    job.report("reading " + ", ".join(f"{count} file(s) as {name}" for name, count in formats.items()))
-    if job.sources.skipped:
-        job.report(skipped_note(job.sources.skipped))
-    # An empty shard is a failed download, but an empty __init__.py is normal.
-    for path in () if "file" in formats else job.sources.empty_files(job.bad_rows.limit):
-        job.report(f"warning: {path} holds no documents")
-    tokenizer = CorpusTokenizer(
-        assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer, omits_bos=job.omits_bos
-    )
-    if job.omits_bos and job.is_bos_default and vocabulary_of(job.tokenizer_dir).bos_id is not None:
+    options = job.options
+    seq_len = options.seq_len
+    if (
+        tokenizer.omits_bos
+        and options.bos == "auto"
+        and vocabulary_of(options.tokenizer_dir).bos_id is not None
+    ):
         (folder / WITHOUT_BOS).touch()
-    packer = Packer(job.seq_len, rows_per_block(job.seq_len, tokenizer.dtype), tokenizer.dtype)
+    packer = Packer(seq_len, rows_per_block(seq_len, tokenizer.dtype), tokenizer.dtype)
 
-    with CorpusWriter(folder, job.seq_len, tokenizer.dtype) as writer, ExitStack() as stack:
+    with CorpusWriter(folder, seq_len, tokenizer.dtype) as writer, ExitStack() as stack:
         batches = _documents(job, tokenizer)
-        if _is_large(job, chunks):
-            parts = _parts(job, tokenizer, chunks, work)
-            journal = work / f"packed-{job.seq_len}.jsonl"
+        if _is_large(job, groups):
+            parts = _parts(job, tokenizer, groups, work)
+            journal = work / f"packed-{seq_len}.jsonl"
             assembly = Assembly(journal, parts, packer, writer) if folder.parent == work else None
-            workers = workers_for(list(chunks), job.jobs)
+            workers = min(job.jobs or len(os.sched_getaffinity(0)), len(groups))
             # Closing stops the workers if the writer fails.
             batches = stack.enter_context(closing(_documents_of_parts(job, parts, workers, assembly)))
         for done, documents in batches:
@@ -474,29 +508,26 @@ def _fill(folder: Path, job: _Job, chunks: Sequence[Chunk], work: Path) -> Manif
     if packer.sequences == 0:
         raise UserError(
             f"{job.settings.input}: {packer.documents} documents with {packer.pending} tokens to predict in "
-            f"{', '.join(record.name for record in job.sources.records)}, fewer than one sequence of {job.seq_len}"
+            f"{first_names([record.name for record in job.sources.records], _NAMED)}, fewer than one sequence of {seq_len}"
         )
-    if packer.documents == len(job.sources.paths) and all(name.startswith("text") for name in formats):
-        job.report("each file is one document; for one document per line, give --format lines")
-    elif job.sources.input_format != "text" and "text" in formats:
-        job.report("each blank line has ended a document; to keep each file whole, give --format file")
     files = [folder / name for name in writer.close()]
     hashes = FileProgress().map(sha256_file, files, lambda file: [file])
     manifest = Manifest(
         format_version=FORMAT_VERSION,
-        seq_len=job.seq_len,
+        seq_len=seq_len,
         dtype=str(tokenizer.dtype),
         tokenizer=TokenizerRecord(
-            sha256=job.tokenizer_sha256,
-            path=job.tokenizer_dir,
+            sha256=tokenizer.sha256,
+            path=options.tokenizer_dir,
             vocab_size=tokenizer.vocab_size,
             bos_id=tokenizer.bos_id,
             eos_id=tokenizer.eos_id,
+            settings_sha256=tokenizer.settings_sha256,
         ),
         counts=Counts(
             documents=packer.documents,
             sequences=packer.sequences,
-            tokens=packer.sequences * job.seq_len,
+            tokens=packer.sequences * seq_len,
             dropped_tokens=packer.pending,
         ),
         content_sha256=writer.content_sha256,

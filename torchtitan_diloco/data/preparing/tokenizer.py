@@ -1,20 +1,39 @@
-"""Batch tokenization with TorchTitan's tokenizer class, and the hash that identifies a tokenizer."""
+"""Open a tokenizer, and encode documents in batches with the ids that training's tokenizer gives."""
 
-from collections.abc import Sequence
+import hashlib
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco.config.tokenizer import TRAINING_COPY, tokenizer_sha256, training_folder
+from torchtitan_diloco.config.tokenizer import (
+    SPECIAL_KEYS,
+    TRAINING_COPY,
+    read_config,
+    tokenizer_sha256,
+    training_folder,
+)
 from torchtitan_diloco.data.preparing.packing import Encoder
-from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES
+from torchtitan_diloco.data.preparing.tokenizer_files import (
+    ASSETS,
+    MORE_TEMPLATES,
+    declared_tokens,
+    infer_eos_id,
+    token_text,
+)
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import tokenizer_class
+from torchtitan_diloco.util.versions import V04
 
 if TYPE_CHECKING:
-    from tokenizers import Tokenizer
+    from tokenizers import AddedToken, Tokenizer
+
+_TOKEN_FLAGS = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": True, "special": True}
+"""What TorchTitan assumes for a token that tokenizer_config.json gives as a table."""
 
 
 def load_tokenizer(file: Path, setting: str) -> "Tokenizer":
@@ -34,11 +53,83 @@ def load_tokenizer(file: Path, setting: str) -> "Tokenizer":
 
 def open_tokenizer(folder: Path, setting: str = "model.hf_assets_path") -> Any:
     """Load a ``titan.loaders.tokenizer.Tokenizer``, which imports torch. Raises UserError naming ``setting``."""
-    try:
+    with _loading(folder, setting):
         return tokenizer_class()(tokenizer_path=str(folder))
+
+
+@contextmanager
+def _loading(folder: Path, setting: str) -> Iterator[None]:
+    try:
+        yield
     except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
-        reason = str(error).removeprefix("model.hf_assets_path: ")
+        reason = str(error).removeprefix("model.hf_assets_path: ").removeprefix(f"{setting}: ")
         raise UserError(f"{setting}: the tokenizer in {folder} cannot be loaded: {reason}") from error
+
+
+def follow_settings(backend: "Tokenizer", folder: Path, eos_id: int | None, setting: str) -> int | None:
+    """Apply the settings that transformers saves and TorchTitan ignores, and return the id that ends a document.
+
+    ``eos_id`` is the one that tokenizer_config.json declares.
+    """
+    from tokenizers import AddedToken
+
+    backend.no_padding()
+    backend.no_truncation()
+    end_id = infer_eos_id(folder, backend, setting) if eos_id is None else eos_id
+    named, unnamed = declared_tokens(folder, setting)
+    added = added_tokens(backend).values()
+    lacking = {**dict.fromkeys(named.values(), True), **unnamed}
+    backend.add_tokens(
+        [AddedToken(t, special=is_special) for t, is_special in lacking.items() if t not in added]
+    )
+    config = read_config(folder / "tokenizer_config.json", setting)
+    backend.encode_special_tokens = bool(config.get("split_special_tokens"))
+    return end_id
+
+
+def added_tokens(backend: "Tokenizer") -> dict[int, str]:
+    return {i: token.content for i, token in sorted(backend.get_added_tokens_decoder().items())}
+
+
+class _Opened(NamedTuple):
+    """The fields of a ``titan.loaders.tokenizer.Tokenizer`` that decide a document's ids."""
+
+    tokenizer: "Tokenizer"
+    bos_id: int | None
+    eos_id: int | None
+    end_id: int | None
+
+
+def _open_lightly(folder: Path, setting: str) -> _Opened:
+    """Like `open_tokenizer`, but spares a folder with a tokenizer.json the seconds and the memory of torch's import."""
+    from tokenizers import Tokenizer
+
+    if not (folder / "tokenizer.json").exists():  # TorchTitan builds a tokenizer from the other files
+        built = open_tokenizer(folder, setting)
+        return _Opened(built.tokenizer, built.bos_id, built.eos_id, built.end_id)
+    with _loading(folder, setting):
+        backend = Tokenizer.from_file(str(folder / "tokenizer.json"))
+        config = read_config(folder / "tokenizer_config.json", setting)
+        add = backend.add_tokens if V04 else backend.add_special_tokens
+        add(list(_configured_tokens(config)))
+        names = (token_text(config.get(key)) for key in ("bos_token", "eos_token"))
+        bos_id, eos_id = (backend.token_to_id(name) if name else None for name in names)
+        return _Opened(backend, bos_id, eos_id, follow_settings(backend, folder, eos_id, setting))
+
+
+def _configured_tokens(config: dict[str, Any]) -> Iterator["AddedToken"]:
+    """Yield the tokens that TorchTitan's class adds from tokenizer_config.json, in its order."""
+    from tokenizers import AddedToken
+
+    named = [config[key] for key in SPECIAL_KEYS if config.get(key) is not None]
+    numbered = config.get("added_tokens_decoder", {}).values()
+    for token in (*named, *(one for one in numbered if isinstance(one, dict) and "content" in one)):
+        if not isinstance(token, dict):
+            yield AddedToken(token, special=True)
+        elif token["content"] is not None:
+            yield AddedToken(
+                token["content"], **{key: token.get(key, value) for key, value in _TOKEN_FLAGS.items()}
+            )
 
 
 def read_tokenizer_files(folder: Path) -> dict[str, bytes]:
@@ -65,23 +156,31 @@ class CorpusTokenizer:
     ) -> None:
         self.folder = folder = training_folder(folder, setting)
         self.sha256 = tokenizer_sha256(folder, setting=setting)
-        self._wrapper = open_tokenizer(folder, setting)
-        if (eos_id := self._wrapper.end_id) is None:
+        self.omits_bos = omits_bos
+        opened = _open_lightly(folder, setting)
+        if (eos_id := opened.end_id) is None:
             raise UserError(
                 f"{setting}: the tokenizer in {folder} has no end-of-text token; "
                 'set "eos_token" in its tokenizer_config.json'
             )
-        self._tokenizer = self._wrapper.tokenizer
+        self._tokenizer = opened.tokenizer
         self.splits_special_tokens: bool = self._tokenizer.encode_special_tokens
         """Whether a special token's text in a document is encoded as ordinary text. `to_json` omits this."""
-        self.bos_id: int | None = None if omits_bos else self._wrapper.bos_id
+        self.bos_id: int | None = None if omits_bos else opened.bos_id
         self.eos_id: int = eos_id
         self.vocab_size: int = max(self._tokenizer.get_vocab().values()) + 1
         """Largest id plus one: vocabularies may have holes."""
         self.dtype: npt.DTypeLike = np.dtype(np.uint16 if self.vocab_size <= 1 << 16 else np.uint32)
-        self._prefix = [self.bos_id] if self.bos_id is not None and not self._wrapper.hf_adds_bos else []
-        adds_eos = self._wrapper.hf_adds_eos or self._tokenizer.encode("").ids[-1:] == [eos_id]
+        of_empty = self._tokenizer.encode("").ids
+        self._prefix = [] if self.bos_id is None or self.bos_id in of_empty else [self.bos_id]
+        adds_eos = opened.eos_id in of_empty or of_empty[-1:] == [eos_id]
         self._suffix = [] if adds_eos else [self.eos_id]
+
+    @property
+    def settings_sha256(self) -> str:
+        """Hash of what the folder's other files change in the ids. ``sha256`` covers only a part of that."""
+        record = [added_tokens(self._tokenizer), self.splits_special_tokens, self.eos_id]
+        return hashlib.sha256(json.dumps(record).encode()).hexdigest()
 
     def encoder(self) -> Encoder:
         """Return a streaming encoder that gives the same ids as `encode`."""

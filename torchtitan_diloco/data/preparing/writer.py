@@ -176,7 +176,7 @@ def claim_output(work: Path) -> Path:
 
 
 class _Mark(msgspec.Struct):
-    """The totals at the end of a chunk, and the writer's hash of the blocks that were full by then."""
+    """The totals at the end of a part, and the writer's hash of the blocks that were full by then."""
 
     part: str = ""
     inputs: int = 0
@@ -188,12 +188,12 @@ class _Mark(msgspec.Struct):
 class Assembly:
     """Packs tokenised parts so that an interruption loses little, and no token is on the disk twice for long.
 
-    The ``journal`` notes the counts at the end of each chunk. A part is deleted once all its tokens are in written blocks.
-    The constructor keeps an earlier attempt's blocks that come from unchanged chunks, and moves ``packer`` and ``writer``
-    to the chunk in which they end. It raises OSError.
+    The ``journal`` notes the counts at the end of each part. A part is deleted once all its tokens are in written blocks.
+    The constructor keeps an earlier attempt's blocks that come from unchanged parts, and moves ``packer`` and ``writer``
+    to the part in which they end. It raises OSError.
 
     Attributes:
-        packed: The number of chunks whose tokens are all in the writer's files.
+        packed: The number of parts whose tokens are all in the writer's files.
     """
 
     def __init__(self, journal: Path, parts: Parts, packer: Packer, writer: CorpusWriter) -> None:

@@ -89,7 +89,7 @@ def option_problems(config: RunConfig) -> Iterator[str]:
             or not all(os.path.isfile(file) for file in files)
         ):
             continue
-        from torchtitan_diloco.data.preparing.prepare import check_options  # slow: imports the tokenizers
+        from torchtitan_diloco.data.preparing.options import check_options  # slow: imports the tokenizers
 
         try:
             manifest = load_manifest(source.path)
@@ -176,9 +176,7 @@ def document_warnings(config: RunConfig) -> list[str]:
             if not _refuses_suspects(config, path):
                 suspicions = Finding.of(source.suspicions(files))
                 found += [Finding(line, suspicions.remedy) for line in suspicions.message.splitlines()]
-            found += [
-                Finding.of(one).within(setting) for one in duplicates([file for file in files if file.sha256])
-            ]
+            found += [Finding.of(one).within(setting) for one in duplicates(files)]
             vocabulary = vocabulary_of(config.model.hf_assets_path)
             found += [Finding.of(one).within(setting) for one in tokenizer_warnings(files, vocabulary)]
     return [*found, *framing_warnings(config)]

@@ -16,9 +16,10 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided, load_division, typical_part
-from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts
+from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts, repeats_across_parts
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
+from torchtitan_diloco.data.selection import CopiedFiles
 from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import is_token_source, reads_token_files
 from torchtitan_diloco.data.tokens.reader import TokenCorpus, open_token_corpus
@@ -70,13 +71,26 @@ def open_sources(config: RunConfig) -> dict[str, Samples]:
     for source in config.data.sources:
         require_share(source)
         try:
-            samples = reopen(source, config.model.hf_assets_path, config.training.seq_len, known)
+            samples = _open_for_run(config, source, known)
         except UserError as error:
             raise type(error)(f"{error}{_retirement_hint(config, source)}") from error
         if source.weight and (suspicions := getattr(samples, "suspicions", "")) and is_new(config):
             raise UserError(suspicions)
         opened[source.path] = samples
     return opened
+
+
+def _open_for_run(config: RunConfig, source: DataSource, known: Identities) -> Samples:
+    tokenizer_dir = config.model.hf_assets_path
+    seq_len = config.training.seq_len
+    try:
+        return reopen(source, tokenizer_dir, seq_len, known)
+    except CopiedFiles:
+        if is_new(config):
+            raise
+    # A run that has begun must be able to prepare its corpus again, as after a purge.
+    _prepare(source, tokenizer_dir, seq_len, accepts_copies=True)
+    return reopen(source, tokenizer_dir, seq_len, known)
 
 
 def require_share(source: DataSource) -> None:
@@ -145,6 +159,13 @@ def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -
         return _open_divided(source, tokenizer_dir, seq_len).digest
     if reads_token_files(source):
         return _open_tokens(source, tokenizer_dir, seq_len).digest
+    _prepare(source, tokenizer_dir, seq_len)
+    return verify_once(source.path).digest
+
+
+def _prepare(
+    source: DataSource, tokenizer_dir: str | Path, seq_len: int, *, accepts_copies: bool = False
+) -> None:
     ensure_prepared(
         source.path,
         source.prepare_from,
@@ -153,17 +174,21 @@ def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -
         text_key=source.text_key,
         input_format=source.format,
         bos=source.bos,
+        accepts_copies=accepts_copies,
     )
-    return verify_once(source.path).digest
 
 
 def _open_divided(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> DividedCorpus:
     """Without a share, only the common part is opened, which is enough for the identity and the held-out text."""
+    folders = checked_parts(source.path, source.share, scan=True)
     parts = {
         number: open_samples(DataSource(path=str(folder)), tokenizer_dir, seq_len)
-        for number, folder in checked_parts(source.path, source.share, scan=True).items()
+        for number, folder in folders.items()
     }
-    return DividedCorpus(source.path, load_division(source.path), parts)
+    corpus = DividedCorpus(source.path, load_division(source.path), parts)
+    if source.share and not corpus.suspicions:
+        corpus.suspicions = repeats_across_parts(source.path, folders, source.share)
+    return corpus
 
 
 def _open_tokens(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> TokenCorpus:

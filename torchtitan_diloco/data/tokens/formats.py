@@ -17,7 +17,7 @@ import hashlib
 import os
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import takewhile
@@ -79,10 +79,10 @@ class TokenFile:
         return self.offset + self.tokens * self.width
 
 
-def index_of(path: Path) -> Path | None:
+def index_of(path: Path, has: Callable[[Path], bool] = os.path.lexists) -> Path | None:
     """Return the file from which the reader takes a token file's documents, if there is one."""
     index = companions(path)[0]
-    return index if path.suffix == ".bin" or (path.suffix == ".ds" and os.path.lexists(index)) else None
+    return index if path.suffix == ".bin" or (path.suffix == ".ds" and has(index)) else None
 
 
 def read_header(path: Path, setting: str = SETTING) -> TokenFile:

@@ -3,39 +3,34 @@
 import glob
 import hashlib
 import os
-import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
-from typing import Any
 
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.data.divided.index import is_divided, typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME
-from torchtitan_diloco.data.splits import without_topics
+from torchtitan_diloco.data.selection import (
+    FORMATS,
+    is_folder,
+    is_unfinished,
+    is_visible,
+    names_below,
+    require_one_format,
+    require_one_split,
+    token_files,
+)
 from torchtitan_diloco.data.tokens.megatron import is_megatron, megatron_paths
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.util.files import is_pattern
 
 SETTING = "data.sources.path"
-FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}
-"""The name of each format, by the suffix of the file that holds its tokens."""
 COMPANIONS = {".bin": (".idx",), ".ds": (".ds.index", ".ds.metadata", ".ds.loss"), ".npy": (".csv.gz",)}
 """The suffixes of the files that describe a token file. The first one lists its documents."""
 FILE_LIST = "token_files"
 """Start of the name of a source's file list; see ``source.FileList``."""
-
-_MEGATRON_CACHE = re.compile(r"(doc|document|sample|shuffle|dataset)_(idx|index)\.npy$")
-_UNFINISHED = re.compile(
-    r".*\.(partial|part|filepart|incomplete|crdownload|download|aria2|gstmp)"
-    r"|.*\.(bin|idx|ds|npy)\b.*\.(tmp|temp)|.*\.(bin|idx|ds|npy)\.[0-9A-Fa-f]{8}"
-    r"|\.[^_].*\.(bin|idx|ds|ds\.index|npy)\.[0-9A-Za-z]{6}"  # rsync's temporary name
-)
-_EVALUATION = re.compile(
-    r"(?<![a-z])(test|val|valid|validation|dev|eval|held_?out|holdout)(?![a-z])", re.IGNORECASE
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +79,9 @@ def is_token_source(path: str | Path) -> bool:
     if os.path.isdir(path):
         with suppress(OSError):
             if not os.path.lexists(Path(path, FILE_NAME)):
-                return any(file.suffix in (*FORMATS, ".idx") for file in _below(Path(path)))
+                return any(
+                    name.endswith((*FORMATS, ".idx")) and is_visible(name) for name in names_below(Path(path))
+                )
         return False
     return Path(path).suffix in FORMATS or is_pattern(path)
 
@@ -122,28 +119,52 @@ def find_files(path: str | Path, setting: str = SETTING) -> list[Path]:
     if place.is_single:
         return [place.root / place.selection]
     try:
-        found = {file for match in _matches(place) for file in (_below(match) if match.is_dir() else [match])}
+        names = token_files(_selected(place))
     except OSError as error:
         raise UserError(f"{setting}: cannot read {error.filename}: {error.strerror}") from error
-    found = {file for file in found if not _MEGATRON_CACHE.search(file.name)}
-    found |= {file.with_suffix(".bin") for file in found if file.suffix == ".idx"}
-    found |= {file.with_suffix("") for file in found if file.name.endswith(".ds.index")}
-    if any(file.suffix == ".npy" for file in found):
-        found |= {file.with_suffix("").with_suffix(".npy") for file in found if file.name.endswith(".csv.gz")}
-    files = sorted((file for file in found if file.suffix in FORMATS), key=str)
-    if not files:
+    if not names:
         raise Absent(f"{setting}: {path} has no token files ({', '.join(FORMATS)})")
-    require_one_kind(path, "formats", {file.suffix: file for file in files}, setting)
+    require_one_format(names, f"{setting}: {path}")
     if not place.selection:
-        require_one_split(path, {place.name(file): file for file in files}, setting)
-    return files
+        require_one_split(names, f"{setting}: {path}")
+    return [place.root / name for name in names]
 
 
-def require_one_split(path: str | Path, files: Mapping[str, Path], setting: str) -> None:
-    """Raise UserError if only some of these files have the name of an evaluation split."""
-    names = without_topics(list(files))
-    splits = {bool(_EVALUATION.search(name)): file for name, file in zip(names, files.values(), strict=True)}
-    require_one_kind(path, "training and evaluation splits", splits, setting)
+def _selected(place: Location) -> Iterator[str]:
+    """Yield the names of a selection's files, and of the visible ones in its folders. Raises OSError."""
+    listings = Listings()
+    for match in _matches(place):
+        name = place.name(match)
+        if match != place.root and not listings.is_folder(match):
+            yield name
+        else:
+            prefix = "" if match == place.root else f"{name}/"
+            yield from (prefix + inside for inside in names_below(match) if is_visible(inside))
+
+
+class Listings:
+    """Answers from one listing of each folder, where a ``stat`` per file would burden a metadata server."""
+
+    def __init__(self) -> None:
+        self._folders: dict[Path, dict[str, os.DirEntry[str]] | None] = {}
+
+    def has(self, path: Path) -> bool:
+        entries = self._entries(path.parent)
+        return os.path.lexists(path) if entries is None else path.name in entries
+
+    def is_folder(self, path: Path) -> bool:
+        entry = (self._entries(path.parent) or {}).get(path.name)
+        return path.is_dir() if entry is None else is_folder(entry)
+
+    def _entries(self, folder: Path) -> dict[str, os.DirEntry[str]] | None:
+        if folder not in self._folders:
+            self._folders[folder] = None
+            with (
+                suppress(OSError),
+                os.scandir(folder) as listing,
+            ):  # a folder may allow access, but no listing
+                self._folders[folder] = {entry.name: entry for entry in listing}
+        return self._folders[folder]
 
 
 def unfinished_copies(path: str | Path) -> list[Path]:
@@ -154,14 +175,14 @@ def unfinished_copies(path: str | Path) -> list[Path]:
     found: set[Path] = set()
     with suppress(OSError):  # `find_files` reports it
         for match in _matches(place):
-            found.update(_below(match, hidden=True) if match.is_dir() else [match])
+            found.update(map(match.joinpath, names_below(match)) if match.is_dir() else [match])
         if place.selection:
             pattern = Path(place.selection)
             for other in (f"{pattern}.*", f"{pattern.parent}/.{pattern.name}.*"):
                 found.update(_matches(Location(place.root, other)))
             for folder in pattern.parents[:-1]:
                 found.update(filter(_is_dead_link, _matches(Location(place.root, str(folder)))))
-    return sorted(file for file in found if _UNFINISHED.fullmatch(file.name) or _is_dead_link(file))
+    return sorted(file for file in found if is_unfinished(file.name) or _is_dead_link(file))
 
 
 def _is_dead_link(path: Path) -> bool:
@@ -173,14 +194,6 @@ def companions(file: Path) -> list[Path]:
     return [file.with_name(file.stem + suffix) for suffix in COMPANIONS.get(file.suffix, ())]
 
 
-def require_one_kind(path: str | Path, what: str, examples: Mapping[Any, Path], setting: str) -> None:
-    if len(examples) > 1:
-        raise UserError(
-            f"{setting}: {path} mixes {what} ({', '.join(map(str, examples.values()))}); select the files with a "
-            "glob pattern"
-        )
-
-
 def _matches(place: Location) -> Iterator[Path]:
     """Yield the files and folders of a selection. A pattern may also match the prefixes of Megatron files."""
     if not place.selection:
@@ -189,18 +202,3 @@ def _matches(place: Location) -> Iterator[Path]:
     is_complete = place.selection.endswith(("*", ".idx", *FORMATS))
     for pattern in [place.selection, *([] if is_complete else [f"{place.selection}.bin"])]:
         yield from (place.root / name for name in glob.iglob(pattern, root_dir=place.root, recursive=True))
-
-
-def _below(folder: Path, above: frozenset[str] = frozenset(), hidden: bool = False) -> Iterator[Path]:
-    """Yield the files in the visible folders below one, through links. Raises OSError, where glob would skip a folder."""
-    if (real := os.path.realpath(folder)) in above:
-        return
-    with os.scandir(folder) as listing:
-        entries = [
-            entry for entry in listing if not entry.name.startswith(".") or (hidden and entry.is_file())
-        ]
-    for entry in entries:
-        if entry.is_dir():
-            yield from _below(folder / entry.name, above | {real}, hidden)
-        else:
-            yield folder / entry.name

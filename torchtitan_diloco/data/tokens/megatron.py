@@ -64,7 +64,7 @@ def read_index(path: Path, *, setting: str = "data.sources.path", read_ahead: bo
     try:
         with open(path, "rb") as file:
             head = file.read(HEADER.size)
-        size = path.stat().st_size
+            size = os.fstat(file.fileno()).st_size
     except OSError as error:
         raise UserError(f"{setting}: cannot read {path}: {os_reason(error)}") from error
     if len(head) < HEADER.size or not head.startswith(MAGIC):

@@ -1,6 +1,6 @@
 """Describe and verify all token files of a source.
 
-One stamp holds what is known about every file, so a job opens a verified source with one ``stat`` per file.
+One stamp holds what is known about every file, so a job opens a verified source with one ``stat`` per file and index.
 """
 
 import hashlib
@@ -10,7 +10,7 @@ import os
 import re
 import shlex
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
@@ -21,6 +21,8 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco.data.corpus import reading
+from torchtitan_diloco.data.manifest import FileRecord
+from torchtitan_diloco.data.selection import copies, incomplete
 from torchtitan_diloco.data.stamp import SHARED_FOLDER, Stamp, beside
 from torchtitan_diloco.data.tokens.formats import (
     MODULUS,
@@ -30,7 +32,14 @@ from torchtitan_diloco.data.tokens.formats import (
     require_consistent,
     scan,
 )
-from torchtitan_diloco.data.tokens.listing import SETTING, Location, companions, find_files, unfinished_copies
+from torchtitan_diloco.data.tokens.listing import (
+    SETTING,
+    Listings,
+    Location,
+    companions,
+    find_files,
+    unfinished_copies,
+)
 from torchtitan_diloco.data.tokens.megatron import megatron_files
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.util.files import cache_folder, write_whole
@@ -77,7 +86,8 @@ class TokenSource:
         place = Location.of(path)
         try:
             with reading(Path(path), setting):
-                parts = [part for file in self._paths for part in _parts(file)]
+                has = Listings().has
+                parts = [part for file in self._paths for part in _parts(file, has)]
                 shared = place.root / SHARED_FOLDER / f"{place.key}.verified.json"
                 self._stamp = Stamp(place.root / place.key, parts, shared)
         except Absent:
@@ -109,7 +119,7 @@ class TokenSource:
         if self._is_accepted:
             return ""
         is_listed = self.file_list.exists() and not self._update  # the list then shows what is missing
-        found = [*([] if is_listed else _incomplete(self.path)), *_repeated_text(files), *_zero_filled(files)]
+        found = [*([] if is_listed else _incomplete(self.path)), *repeated_text(files), *_zero_filled(files)]
         if not found:
             return ""
         lines = "\n".join(f"{self._setting}: {one}" for one in found[:_NAMED_SUSPICIONS])
@@ -190,23 +200,24 @@ def file_stamp(path: Path) -> Stamp:
     return Stamp(name, _parts(path), beside(path, "verified"))
 
 
-def _parts(path: Path) -> list[Path]:
+def _parts(path: Path, has: Callable[[Path], bool] = os.path.lexists) -> list[Path]:
     """Return the files that a stamp covers. A loss mask that arrives after the verification must invalidate it."""
-    index = index_of(path)
-    masks = filter(os.path.exists, companions(path)[2:])
+    index = index_of(path, has)
+    masks = [mask for mask in companions(path)[2:] if has(mask) and mask.exists()]
     return [*([index] if index else []), path, *masks]
 
 
 def duplicates(files: Sequence[TokenFile]) -> Iterator[str]:
-    """Yield one warning if scanned files are copies of each other."""
-    first: dict[str, TokenFile] = {}
-    copies = [file for file in files if file.tokens and first.setdefault(file.sha256, file) is not file]
-    if copies:
-        yield Finding(
-            f"{len(copies)} file(s) repeat another, so an epoch has their tokens twice: {copies[0].path} equals "
-            f"{first[copies[0].sha256].path}",
-            "remove the copies before a new run",
-        )
+    """Yield one warning if a few scanned files are copies of each other. More of them are among the `suspicions`."""
+    if (found := _copies(files)) and found.severity != "error":
+        yield found
+
+
+def _copies(files: Sequence[TokenFile], held_out: Sequence[TokenFile] = ()) -> Finding | None:
+    def records(group: Sequence[TokenFile]) -> list[FileRecord]:
+        return [FileRecord(name=str(one.path), bytes=one.tokens, sha256=one.sha256) for one in group]
+
+    return copies(records(files), records(held_out))
 
 
 class FileList:
@@ -325,25 +336,28 @@ def _zero_filled(files: Sequence[TokenFile]) -> Iterator[str]:
             )
 
 
-def _repeated_text(files: Sequence[TokenFile]) -> Iterator[str]:
-    """Name two sets of scanned files with the same tokens, such as a merged file and its parts."""
+def repeated_text(files: Sequence[TokenFile], held_out: Sequence[TokenFile] = ()) -> Iterator[Finding]:
+    """Name equal files, or two sets of scanned files with the same tokens, such as a merged file and its parts.
+
+    ``held_out`` are the files from which the held-out text comes, if not from all.
+    """
+    if (found := _copies(files, held_out)) and found.severity == "error":
+        yield Finding(found.message, "move the copies away")
     distinct = {file.sha256: file for file in files if file.sums and file.tokens}
     for one, other in _equal_groups(list(distinct.values())):
         if (tokens := _totals(one)[0]) >= _FEWEST_IDS:
             first, second = (_named(file.path for file in group) for group in (one, other))
-            yield (
+            yield Finding(
                 f"the {tokens:,} tokens of {first} are also in {second}, so the text counts twice and held-out "
-                "documents are trained on; move one copy away, or select the other with a glob pattern"
+                "documents are trained on",
+                "move one copy away, or select the other with a glob pattern",
             )
             return
 
 
 def _incomplete(path: str | Path) -> Iterator[str]:
-    if found := unfinished_copies(path):
-        yield (
-            f"{path} may lack files, because it has unfinished copies or dead links ({_named(found)}); finish the copy, "
-            "or remove them"
-        )
+    if problem := incomplete(str(path), map(str, unfinished_copies(path))):
+        yield problem
 
 
 def _equal_groups(files: Sequence[TokenFile]) -> Iterator[tuple[Group, Group]]:

@@ -10,15 +10,14 @@ import jinja2
 import jinja2.ext
 import jinja2.parser
 from jinja2 import nodes
-from tokenizers import AddedToken
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from torchtitan_diloco.config.tokenizer import SPECIAL_KEYS
+from torchtitan_diloco.data.preparing.tokenizer import added_tokens, follow_settings
 from torchtitan_diloco.data.preparing.tokenizer_files import (
     GENERATION_MARK,
     chat_templates,
     declared_tokens,
-    infer_eos_id,
 )
 from torchtitan_diloco.errors import UserError
 
@@ -57,22 +56,14 @@ class Tokenizer(HuggingFaceTokenizer):
         super().__init__(config, tokenizer_path=tokenizer_path)
         folder, backend = Path(tokenizer_path), self.tokenizer
         self.templates = chat_templates(folder, SETTING)
-        backend.no_padding()
-        backend.no_truncation()
+        self.end_id = follow_settings(backend, folder, self.eos_id, SETTING)
         self._infer_should_add_bos_eos()  # it took padding for tokens that the post-processor adds
-        self.end_id = infer_eos_id(folder, backend, SETTING) if self.eos_id is None else self.eos_id
-        self.special_tokens, unnamed = declared_tokens(folder, SETTING)
-        added = self.added_tokens().values()
-        lacking = {**dict.fromkeys(self.special_tokens.values(), True), **unnamed}
-        backend.add_tokens(
-            [AddedToken(t, special=is_special) for t, is_special in lacking.items() if t not in added]
-        )
+        self.special_tokens, _ = declared_tokens(folder, SETTING)
         if self.end_id is not None:
             self.special_tokens.setdefault("eos_token", backend.id_to_token(self.end_id))
-        backend.encode_special_tokens = bool((self._hf_config or {}).get("split_special_tokens"))
 
     def added_tokens(self) -> dict[int, str]:
-        return {i: token.content for i, token in sorted(self.tokenizer.get_added_tokens_decoder().items())}
+        return added_tokens(self.tokenizer)
 
     def identity(self, chat: bool) -> dict[str, Any]:
         """Return what gives the ids their meaning, apart from the vocabulary's files. ``chat`` adds the templates."""

@@ -1,0 +1,97 @@
+"""Compare the options that decide a corpus's tokens with those in its manifest."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from torchtitan_diloco import assets
+from torchtitan_diloco.config.schema.diloco import Bos
+from torchtitan_diloco.data.manifest import Manifest
+from torchtitan_diloco.data.preparing.formats import Format
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
+from torchtitan_diloco.data.tokens.reader import vocabulary_of
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.migrations.corpora import UNCHECKED_OPTIONS
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Options:
+    """What a user asks of a corpus, apart from its input. A format of None and the BOS rule "auto" leave a choice."""
+
+    tokenizer_dir: str
+    seq_len: int
+    text_key: str
+    input_format: Format | None
+    bos: Bos
+
+    def tokenizer(self, setting: str = "model.hf_assets_path") -> CorpusTokenizer:
+        """Open the tokenizer with the BOS rule. Raises UserError naming ``setting``."""
+        omits_bos = self.bos != "always" and not vocabulary_of(self.tokenizer_dir).adds_bos
+        return CorpusTokenizer(assets.resolve(self.tokenizer_dir), setting=setting, omits_bos=omits_bos)
+
+    def differences(self, manifest: Manifest, setting: str = "model.hf_assets_path") -> dict[str, str]:
+        """Return the corpus's value of each option that differs, by its key. Raises as `tokenizer` does."""
+        tokenizer = self.tokenizer(setting)
+        recorded = manifest.tokenizer
+        has_bos = recorded.bos_id is not None
+        formats = ("auto", "whole-code") if self.input_format is None else (self.input_format,)
+        found = {}
+        if recorded.sha256 != tokenizer.sha256 or recorded.settings_sha256 not in (
+            "",
+            tokenizer.settings_sha256,
+        ):
+            found["tokenizer"] = recorded.path
+        elif self.bos != "auto" and has_bos != (tokenizer.bos_id is not None):
+            found["bos"] = "always" if has_bos else "tokenizer"
+        if manifest.seq_len != self.seq_len:
+            found["seq_len"] = str(manifest.seq_len)
+        if manifest.text_key != self.text_key:
+            found["text_key"] = manifest.text_key
+        if manifest.input_format not in formats:
+            found["format"] = "none" if manifest.input_format == "whole-code" else manifest.input_format
+        return found
+
+
+def as_flags(differences: dict[str, str]) -> str:
+    """Say how `data prepare` has made a corpus, to continue the words "was prepared"."""
+    clauses = {key: f"with --{key.replace('_', '-')} {value}" for key, value in differences.items()}
+    if "tokenizer" in differences:  # its files may have changed in place
+        clauses["tokenizer"] = f"with another --tokenizer (then at {differences['tokenizer']})"
+    if differences.get("format") == "none":
+        clauses["format"] = "without --format"
+    return " and ".join(clauses.values())
+
+
+def check_options(
+    manifest: Manifest,
+    path: str | Path,
+    tokenizer_dir: str | Path,
+    *,
+    text_key: str,
+    input_format: Format | None,
+    bos: Bos,
+) -> None:
+    """Raise UserError if a source with ``prepare_from`` asks for other options than its corpus was made with.
+
+    `check_fits` compares the sequence length and the vocabulary, as for any other source.
+    """
+    options = Options(
+        tokenizer_dir=str(tokenizer_dir),
+        seq_len=manifest.seq_len,
+        text_key=text_key,
+        input_format=input_format,
+        bos=bos,
+    )
+    given = {"text_key": text_key, "format": input_format, "bos": bos}
+    is_earlier = not manifest.tokenizer.settings_sha256
+    for key, value in options.differences(manifest).items():
+        if key == "tokenizer":
+            if manifest.tokenizer.sha256 == vocabulary_of(tokenizer_dir).sha256:
+                raise UserError(
+                    f"model.hf_assets_path: {tokenizer_dir} has other added or special tokens than the corpus {path} "
+                    "was prepared with; restore the tokenizer's files, or give the source another path"
+                )
+        elif not (is_earlier and given[key] in UNCHECKED_OPTIONS[key]):
+            raise UserError(
+                f"data.sources.{key}: the corpus {path} was prepared with another value; "
+                f'set {key} = "{value}" to use that corpus, or give another path'
+            )

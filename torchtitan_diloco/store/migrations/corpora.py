@@ -1,0 +1,35 @@
+"""What earlier releases recorded about finished and unfinished corpora."""
+
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+UNCHECKED_OPTIONS = {"text_key": ("text",), "format": (None, "auto"), "bos": ("always",)}
+"""Before 1.0, a source with one of these values accepted a corpus that was prepared with any other.
+
+That still holds for the corpora of those releases, whose manifests lack ``tokenizer.settings_sha256``.
+"""
+
+
+def rename_numbered_parts(folder: Path, naming: Callable[[], tuple[str, Sequence[str]]]) -> None:
+    """Rename the tokenized parts of releases up to 0.5.0, which are numbered, and have one key for all of them.
+
+    ``naming`` returns the key of the present request, and the name that each of its chunks has as a part of its own.
+    """
+    stamp = folder / "key"
+    if not stamp.exists():
+        return
+    key, names = naming()
+    if stamp.read_text() == key:
+        for file in list(folder.glob("part-??????.*")):
+            file.rename(file.with_stem(names[int(file.stem.removeprefix("part-"))]))
+    stamp.unlink()
+
+
+def bad_rows_of_part(text: str) -> list[tuple[int, int, int, str]]:
+    """Return the chunk, the chunk's offset, the line and the problem of each row. Before 1.0, a part had one chunk."""
+    stored = json.loads(text)
+    if isinstance(stored[0], int):
+        offset, rows = stored
+        return [(0, offset, line, problem) for line, problem in rows]
+    return list(map(tuple, stored))
