@@ -38,15 +38,16 @@ from torchtitan_diloco.data.divided.index import (
     load_division,
     part_folder,
 )
-from torchtitan_diloco.data.divided.parts import checked_parts, missing_parts
+from torchtitan_diloco.data.divided.parts import checked_parts, missing_parts, repeats_across_parts
 from torchtitan_diloco.data.manifest import FileRecord
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, load_manifest, prepare
 from torchtitan_diloco.data.preparing.sources import SettingNames
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
+from torchtitan_diloco.data.selection import FORMATS
 from torchtitan_diloco.data.stamp import open_corpus, verify_once
 from torchtitan_diloco.data.tokens.formats import TokenFile, recorded_tokenizer
-from torchtitan_diloco.data.tokens.listing import FORMATS, Location, is_token_source
+from torchtitan_diloco.data.tokens.listing import Location, is_token_source
 from torchtitan_diloco.data.tokens.megatron import read_index
 from torchtitan_diloco.data.tokens.reader import (
     Vocabulary,
@@ -308,7 +309,9 @@ class Verify:
         for folder in checked_parts(self.path, self.share, "CORPUS").values():
             # The index decides which token files belong to a part, so a repaired file replaces its entry in the file list.
             replace(self, path=folder, share="", update=is_token_source(folder)).run()
-        checked_parts(self.path, self.share, "CORPUS")  # the hashes are known now
+        folders = checked_parts(self.path, self.share, "CORPUS")  # the hashes are known now
+        if repeats := repeats_across_parts(self.path, folders, self.share, "CORPUS"):
+            raise UserError(repeats)
         print(f"{self.path}: the share {self.share} matches the index")
 
     def _verify_token_files(self, vocabulary: Vocabulary | None) -> None:
