@@ -53,6 +53,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     from torchtitan_diloco.data.reading.samples import held_out_placement
     from torchtitan_diloco.outer.spec import CHAT_ENCODING, HELD_OUT_FROM
     from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader, HeldOutLoader
+    from torchtitan_diloco.titan.loaders.first_rank import rank_0_first
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
     cooldown = config.training.cooldown_tokens
@@ -127,7 +128,8 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         held_out.bos = trainer.recorded_settings[BOS]
         held_out.known = corpora
         # Report a wrong corpus now, before the island joins the run.
-        held_out.open(trainer.hf_assets_path, config.training.seq_len, spec.model.vocab_size)
+        with rank_0_first(config.comm.init_timeout_seconds):
+            held_out.open(trainer.hf_assets_path, config.training.seq_len, spec.model.vocab_size)
         trainer.validator.dataloader = HeldOutLoader.Config(data=held_out)
     if is_user_base(config.job.base):
         trainer.base_notes = tuple(finding.line for finding in _base_findings(config, trainer))
@@ -270,8 +272,10 @@ def _flavor_version(config: RunConfig) -> Any:
 def _open_corpora(config: RunConfig) -> dict[str, Any]:
     """Open the sources once for all loaders, warn of added ones, and return their identities."""
     from torchtitan_diloco.data.reading.samples import added_sources, identities, keep_open, open_sources
+    from torchtitan_diloco.titan.loaders.first_rank import rank_0_first
 
-    opened = open_sources(config)
+    with rank_0_first(config.comm.init_timeout_seconds):
+        opened = open_sources(config)
     keep_open(opened)
     corpora = identities(opened)
     if os.environ.get("RANK", "0") == "0":

@@ -5,16 +5,21 @@
 - In ``.torchtitan_diloco`` beside the corpus, for other users and for containers without the home folder. This copy
   identifies files by inode, so it survives a bind mount but does not apply to a copy of the corpus.
 - In ``$XDG_CACHE_HOME/torchtitan_diloco`` (``~/.cache`` by default), for corpora in read-only locations.
+
+Comparing a stamp with its files takes a ``stat`` for each. `Trust` lets the processes of a job share one comparison.
 """
 
 import hashlib
 import json
 import logging
 import os
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -36,6 +41,44 @@ _LAYOUT_KEY_BYTES = 32
 _LAYOUT_BATCH_BYTES = 6 * 8
 
 
+@dataclass(slots=True)
+class Trust:
+    """Which stamps this process takes without looking at all their files. By default it takes none.
+
+    Attributes:
+        compared: Marks of the stamps that this process or its island's first rank has compared, or None to keep none.
+        by_first_file: Take a stamp that fits its first file, because the job's first rank will compare the others.
+    """
+
+    compared: set[str] | None = None
+    by_first_file: bool = False
+
+
+TRUST = Trust()
+
+
+@contextmanager
+def trusting_first_files() -> Iterator[None]:
+    """See `Trust.by_first_file`."""
+    TRUST.by_first_file = True
+    try:
+        yield
+    finally:
+        TRUST.by_first_file = False
+
+
+class _State(NamedTuple):
+    """A file's ``stat``, and whether its name is a link to it."""
+
+    status: os.stat_result
+    is_link: bool
+
+    @classmethod
+    def of(cls, file: Path) -> "_State":
+        status = os.lstat(file)
+        return cls(os.stat(file), True) if stat.S_ISLNK(status.st_mode) else cls(status, False)
+
+
 class Stamp:
     """The result of a check of ``files``, as they are when this object is created.
 
@@ -51,15 +94,56 @@ class Stamp:
         self._name = name
         self._shared = shared
         self._places = _places(name, shared)
-        self._stats = [(file, file.stat()) for file in files]
+        self._files = files
+        self._trusted = self._read_trusted()
+        self._states = list(map(_State.of, files)) if self._trusted is None else []
 
-    def _key(self, place: Path) -> list[Any]:
+    def _key(self, place: Path, states: Sequence[_State]) -> list[Any]:
+        statuses = [state.status for state in states]
         if place == self._shared:
-            return [_STAMP_FORMAT, [[s.st_ino, s.st_size, s.st_mtime_ns] for _, s in self._stats]]
+            return [_STAMP_FORMAT, [[s.st_ino, s.st_size, s.st_mtime_ns] for s in statuses]]
+        real_folder = cache(os.path.realpath)  # it takes a ``stat`` for each part of a path
+
+        def real_path(file: Path, state: _State) -> str:
+            folder, name = os.path.split(file)
+            return os.path.realpath(file) if state.is_link else os.path.join(real_folder(folder), name)
+
+        paths = map(real_path, self._files, states)
         return [
             _STAMP_FORMAT,
-            [[os.path.realpath(file), s.st_size, s.st_mtime_ns] for file, s in self._stats],
+            [[path, s.st_size, s.st_mtime_ns] for path, s in zip(paths, statuses, strict=True)],
         ]
+
+    def _mark(self, place: Path, stored: os.stat_result) -> str:
+        """Identify a stamp's file and the files that it covers, equally on all nodes that share them."""
+        statuses = [stored]
+        if place != self._shared:  # nodes with one home folder may each have a copy of the corpus
+            statuses += [os.stat(file.parent) for file in self._files[:1]]
+        record = [[(s.st_ino, s.st_ctime_ns) for s in statuses], list(map(str, self._files))]
+        return hashlib.sha256(json.dumps(record).encode()).hexdigest()[:32]
+
+    def _read_trusted(self) -> dict[str, Any] | None:
+        def is_trusted(place: Path, key: list[Any], stored: os.stat_result) -> bool:
+            if not TRUST.by_first_file:
+                return self._mark(place, stored) in (TRUST.compared or ())
+            version, entries = key
+            first = list(map(_State.of, self._files[:1]))
+            return len(entries) == len(self._files) and [version, entries[:1]] == self._key(place, first)
+
+        return self._find(is_trusted) if TRUST.compared or TRUST.by_first_file else None
+
+    def _find(self, is_valid: Callable[[Path, list[Any], os.stat_result], bool]) -> dict[str, Any] | None:
+        for place in self._places:
+            # If the stamp is missing or damaged, the check runs again.
+            with suppress(OSError, ValueError, KeyError, TypeError), open(place, "rb") as file:
+                status = os.fstat(file.fileno())
+                stored = json.load(file)
+                if is_valid(place, stored["key"], status):
+                    value = dict(stored["value"])
+                    if TRUST.compared is not None:
+                        TRUST.compared.add(self._mark(place, status))
+                    return value
+        return None
 
     def progress(self) -> FileProgress:
         """Return the record from which an interrupted check resumes."""
@@ -67,20 +151,23 @@ class Stamp:
 
     def read(self) -> dict[str, Any] | None:
         """Return the stored result, or None if it is missing, damaged or out of date."""
-        for place in self._places:
-            with suppress(OSError, ValueError, KeyError, TypeError):  # the check then runs again
-                stored = json.loads(place.read_text())
-                if stored["key"] == self._key(place):
-                    return dict(stored["value"])
-        return None
+        if self._trusted is not None:
+            return self._trusted
+        return self._find(lambda place, key, _: key == self._key(place, self._states))
 
     def write(self, value: dict[str, Any]) -> None:
         """Store a result. Logs a warning if no location is writable."""
+        if self._trusted is not None:
+            self._trusted = None
+            self._states = list(map(_State.of, self._files))
 
         def pieces(place: Path) -> list[bytes]:
-            return [json.dumps({"key": self._key(place), "value": value}, separators=(",", ":")).encode()]
+            stored = {"key": self._key(place, self._states), "value": value}
+            return [json.dumps(stored, separators=(",", ":")).encode()]
 
         _store(self._name, self._places, pieces)
+        if TRUST.compared is not None:
+            self.read()  # notes it as compared
 
     def get(self, check: Callable[[], dict[str, Any]], *, force: bool = False) -> dict[str, Any]:
         """Return the stored result, or run ``check`` and store its result. ``force`` always runs it.
