@@ -5,6 +5,7 @@ import os
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -22,6 +23,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, island_paths, require_expanded
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.data.stamp import trusting_first_files
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.slurm.restarts import note_faulty_node
 from torchtitan_diloco.slurm.sites.profiles import load_site
@@ -107,7 +109,9 @@ def main(argv: Sequence[str]) -> int:
     until = time.monotonic() + max(LEAST_S, LIMIT_S - (time.time() - psutil.Process().create_time()))
     purpose = findings.LOGIN_NODE if profile else findings.COMPUTE_NODE
     wait_s = 0.0 if profile else options.wait
-    rows = findings.probe(loaded, purpose, island=config.island.id, site=profile, until=until + wait_s)
+    # In a job, each node would otherwise look at every file of the corpora.
+    with nullcontext() if options.leave_out is None else trusting_first_files():
+        rows = findings.probe(loaded, purpose, island=config.island.id, site=profile, until=until + wait_s)
     if is_first_node():
         if options.leave_out is None:  # in a job, the trainer prints the findings
             # This follows the probes, which would fail if it delayed them.
