@@ -70,7 +70,7 @@ def write_rows(path: Path, texts: Sequence[str]) -> None:
 
 
 def preparation(*words: str) -> list[str]:
-    options = ["--tokenizer", TOKENIZER, "--seq-len", "2048", "--jobs", "2", "--output", "out/corpus"]
+    options = ["--tokenizer", TOKENIZER, "--seq-len", "2048", "--output", "out/corpus"]
     return [sys.executable, "-m", "torchtitan_diloco", "data", "prepare", "--input", *words, *options]
 
 

@@ -18,6 +18,7 @@ logger = logging.getLogger(__name__)
 KEPT_S = 7 * 86400
 """An older result belongs to an abandoned pass, and says little about the file today."""
 _THREADS = 8
+_HANDOVERS = 512
 _NAMED = 20  # files in one error
 
 Item = TypeVar("Item")
@@ -59,7 +60,8 @@ class FileProgress:
             lines = self._open(stack)
             # Unlike an executor's, these threads do not delay an interrupt until they have read their files.
             pool = stack.enter_context(ThreadPool(min(_THREADS, len(items) or 1, 2 * (os.cpu_count() or 1))))
-            results = list(pool.imap(result_of, items))
+            # Handing over a small file costs more than reading it.
+            results = list(pool.imap(result_of, items, chunksize=1 + len(items) // _HANDOVERS))
         if errors := [result for result in results if isinstance(result, UserError)]:
             more = [f"and {len(errors) - _NAMED} more files"] if errors[_NAMED:] else []
             raise type(errors[0])("\n".join([*map(str, errors[:_NAMED]), *more]))

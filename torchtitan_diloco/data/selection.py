@@ -4,6 +4,7 @@ The rules look only at names, sizes and hashes, so that they also hold for files
 path relative to the corpus's folder.
 """
 
+import math
 import os
 import re
 from collections import Counter, defaultdict
@@ -39,6 +40,9 @@ _UNFINISHED = re.compile(
     r"|.*\.(bin|idx|ds|npy)\b.*\.(tmp|temp)|.*\.(bin|idx|ds|npy)\.[0-9A-Fa-f]{8}"
     rf"|\.[^_].*{_SHARD}\.[0-9A-Za-z]{{6}}"  # rsync's temporary name
 )
+_LEAST_MERGED = 1 << 20
+"""Bytes. Smaller sizes add up by chance too often."""
+_ROUND = 100  # a common divisor of sizes that is no chance
 _NAMED = 3  # files in one message
 
 
@@ -178,6 +182,37 @@ def require_finished(names: Iterable[str], where: str) -> None:
     """Raise UserError, which begins with ``where``, if some of the files are still being copied."""
     if problem := incomplete(where, filter(is_unfinished, names)):
         raise UserError(problem)
+
+
+def repeats(
+    files: Sequence[Hashed], held_out: Sequence[Hashed] = (), *, whole: bool = False
+) -> Finding | None:
+    """Like `copies`, but also finds a merged file beside its parts."""
+    return (None if whole else _merged(files)) or copies(files, held_out, whole=whole)
+
+
+def _merged(files: Sequence[Hashed]) -> Finding | None:
+    """Name the largest file if it has exactly the size of a numbered series, or of the other files below a folder."""
+    largest = max(files, key=lambda file: file.bytes)
+    if largest.bytes < _LEAST_MERGED:
+        return None
+    groups: dict[str, list[Hashed]] = defaultdict(list)
+    for file in files:
+        if file is not largest and file.bytes:
+            folders = (file.name[: slash.end()] for slash in re.finditer("/", file.name))
+            for key in ("", *folders, re.sub(r"\d+", "0", file.name)):
+                groups[key].append(file)
+    for group in groups.values():
+        sizes = [file.bytes for file in group]
+        # Files that were cut to round sizes may add up by chance.
+        if sum(sizes) == largest.bytes and len(sizes) > 1 and math.gcd(*sizes) < _ROUND:
+            return Finding(
+                f"{largest.name} is exactly as large as {first_names(sorted(file.name for file in group), _NAMED)} "
+                "together, so their text counts twice and held-out documents are trained on",
+                "remove the merged file or its parts before a new run",
+                severity="error",
+            )
+    return None
 
 
 def copies(

@@ -105,8 +105,12 @@ class Stamp:
         real_folder = cache(os.path.realpath)  # it takes a ``stat`` for each part of a path
 
         def real_path(file: Path, state: _State) -> str:
-            folder, name = os.path.split(file)
-            return os.path.realpath(file) if state.is_link else os.path.join(real_folder(folder), name)
+            folder, slash, name = str(file).rpartition("/")
+            return (
+                os.path.realpath(file)
+                if state.is_link
+                else f"{real_folder(folder + slash).rstrip('/')}/{name}"
+            )
 
         paths = map(real_path, self._files, states)
         return [

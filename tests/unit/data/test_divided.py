@@ -277,7 +277,7 @@ def test_a_purged_part_is_named_and_can_be_made_again(text, tmp_path):
 
 def test_a_part_from_other_inputs_or_options_is_refused(text, tmp_path):
     prepare_share(tmp_path / "raw", text, SHARE, SEQ_LEN)
-    with pytest.raises(UserError, match="prepared with another"):
+    with pytest.raises(UserError, match="prepared with --format auto"):
         prepare_share(tmp_path / "raw", text, "0-99", SEQ_LEN, "--format", "lines")
     shutil.rmtree(part_folder(text, 1))
     shutil.copytree(part_folder(text, 2), part_folder(text, 1))

@@ -5,6 +5,7 @@ import gzip
 import io
 import json
 import random
+import re
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -125,7 +126,7 @@ def test_a_mistyped_sequence_length_discards_no_work(prepared, tokenized):
 
 
 def test_the_numbered_parts_of_an_earlier_release_are_used(prepared, tokenized, monkeypatch):
-    def as_released(folder, recipe, groups, _, hashes):
+    def as_released(folder, recipe, _encoder, groups, _bad_rows, hashes):
         key = parts.identity(recipe, [chunk for (chunk,) in groups], list(hashes.values()))
         (folder / "key").write_text(key)
         parts._start_worker(recipe)
@@ -169,3 +170,31 @@ def test_a_record_beyond_the_limit_is_refused_before_its_end(tmp_path, monkeypat
     if name == "a.jsonl":
         with DocumentReader(file, on_bad=lambda *_: None) as reader:
             assert list(reader) == ["a", "b"]
+
+
+@pytest.mark.parametrize("jobs", [1, None])
+def test_small_files_share_parts_and_resume(prepared, tokenized, monkeypatch, jobs):
+    for number in range(FILES, 100):
+        write_input(number, DOCUMENTS[number : number + 3], "{\n" * (number == 70))
+    size = sum(file.stat().st_size for file in Path("in").iterdir())
+    monkeypatch.setattr(prepare_module, "CHUNK_BYTES", size // 2)
+    with pytest.raises(UserError, match="not enough space"):
+        prepared("corpus", 0.6, jobs=jobs, max_bad_rows=1)
+    tokenized.clear()
+    messages = []
+    resumed = prepared("corpus", jobs=jobs, max_bad_rows=1, report=messages.append)
+    reused, total = map(int, re.search(r"resuming: (\d+) of (\d+) parts", str(messages)).groups())
+    assert total / 2 < reused <= total < 30 and 20 not in tokenized
+    assert "70.jsonl.gz:5" in str(messages) and "skipped 100 record(s)" in str(messages)
+    monkeypatch.setattr(prepare_module, "CHUNK_BYTES", 1 << 30)
+    assert resumed == prepared("unbroken", max_bad_rows=1)
+
+
+def test_the_malformed_rows_of_an_earlier_release_are_counted(prepared):
+    write_input(2, DOCUMENTS[:20], "{\n")
+    with pytest.raises(UserError, match="not enough space"):
+        prepared("corpus", 0.8, max_bad_rows=1)
+    (file,) = Path(".corpus.parts").glob("part-*.json")
+    file.write_text('[0, [[22, "not JSON"]]]')
+    with pytest.raises(UserError, match=r"02\.jsonl\.gz:22: not JSON\. To skip"):
+        prepared("corpus")

@@ -184,7 +184,7 @@ def _lines(listing: Path) -> Iterator[str]:
 
 def _store(division: Division, output: Path, setting: str) -> Division:
     """Write the index. An existing one stays, because runs and other sites depend on it."""
-    if found := selection.copies([file for part in division.parts for file in part], division.parts[COMMON]):
+    if found := selection.repeats([file for part in division.parts for file in part], division.parts[COMMON]):
         if found.severity == "error" and not is_divided(output):
             raise selection.CopiedFiles(f"{setting}: {found.message}; leave the copies out")
         logger.warning("%s: %s", setting, found)
@@ -240,8 +240,8 @@ def prepare_share(inputs: Sequence[str], output: Path, share: str, tokenize: Tok
             tokenize([root / file.name for file in files], folder, check)
         check_part(output, division, number, _OUTPUT, scan=True)
     folders = {number: part_folder(output, number) for number in numbers}
-    if repeats := repeats_across_parts(output, folders, share, _OUTPUT):
-        logger.warning("%s", repeats)
+    if suspicion := repeats_across_parts(output, folders, share, _OUTPUT):
+        logger.warning("%s", suspicion)
     return list(folders.values())
 
 

@@ -10,8 +10,8 @@ import multiprocessing
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor
-from contextlib import suppress
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -59,13 +59,15 @@ def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) ->
 class Parts:
     """Tokenised parts in ``folder``, including any left by an interrupted preparation.
 
-    A part is named after the ``hashes`` of its input files, so it stays valid when other files change.
+    A part is named after the ``hashes`` of its input files, so it stays valid when other files change. ``encoder``
+    follows the ``recipe`` in this process.
     """
 
     def __init__(
         self,
         folder: Path,
         recipe: Recipe,
+        encoder: Encoder,
         groups: Sequence[Group],
         bad_rows: BadRows,
         hashes: Mapping[Path, str],
@@ -74,6 +76,7 @@ class Parts:
         self._counted: dict[Path, tuple[int, int]] = {}  # bytes and lines
         self._folder = folder
         self._recipe = recipe
+        self._encoder = encoder
         self._groups = groups
         folder.mkdir(exist_ok=True)
         self.names = list(_names(recipe, groups, hashes))
@@ -100,30 +103,38 @@ class Parts:
     ) -> Iterator[tuple[int, list[Tokens]]]:
         """Yield (cumulative input bytes, documents) in small batches, in order from ``first`` on.
 
-        ``on_read`` gets a part's number once the caller has taken all its documents. Propagates worker errors: UserError
-        for unreadable input, OSError for a full disk.
+        With 0 ``workers``, this process tokenises. ``on_read`` gets a part's number once the caller has taken all its
+        documents. Propagates worker errors: UserError for unreadable input, OSError for a full disk.
         """
+        missing = [number for number in range(first, len(self._groups)) if not self._path(number).exists()]
+        done = 0
+        with self._making(missing, workers) as finishers:
+            for number, group in enumerate(self._groups):
+                if number in finishers:
+                    finishers[number]()
+                self._list_bad_rows(number)
+                done += sum(chunk.bytes for chunk in group)
+                if number < first:
+                    continue
+                for skipped, documents in _read_part(self._path(number)):
+                    self.skipped += skipped
+                    yield done, documents
+                on_read(number)
+
+    @contextmanager
+    def _making(self, numbers: Sequence[int], workers: int) -> Iterator[dict[int, Callable[[], None]]]:
+        """Yield for each of these parts a function that returns once it is written."""
+        tasks = {
+            number: (self._groups[number], self._path(number), self._bad_rows.limit) for number in numbers
+        }
+        if not workers:
+            write = partial(_write_part, self._recipe, self._encoder)
+            yield {number: partial(write, *task) for number, task in tasks.items()}
+            return
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(workers, context, _start_worker, (self._recipe,)) as pool:
-            futures: list[Future[None] | None] = [
-                None
-                if n < first or self._path(n).exists()
-                else pool.submit(_make_part, group, self._path(n), self._bad_rows.limit)
-                for n, group in enumerate(self._groups)
-            ]
-            done = 0
             try:
-                for number, future in enumerate(futures):
-                    if future is not None:
-                        future.result()
-                    self._list_bad_rows(number)
-                    done += sum(chunk.bytes for chunk in self._groups[number])
-                    if number < first:
-                        continue
-                    for skipped, documents in _read_part(self._path(number)):
-                        self.skipped += skipped
-                        yield done, documents
-                    on_read(number)
+                yield {number: pool.submit(_make_part, *task).result for number, task in tasks.items()}
             except BaseException:
                 pool.shutdown(cancel_futures=True)  # running workers finish their parts
                 raise
@@ -208,9 +219,12 @@ def _end_with_parent() -> None:
 
 
 def _make_part(group: Group, target: Path, max_bad_rows: int) -> None:
-    """Write the part, and its malformed rows beside it. If there are too many of those, write only them."""
     assert _worker is not None
-    recipe, encoder = _worker
+    _write_part(*_worker, group, target, max_bad_rows)
+
+
+def _write_part(recipe: Recipe, encoder: Encoder, group: Group, target: Path, max_bad_rows: int) -> None:
+    """Write the part, and its malformed rows beside it. If there are too many of those, write only them."""
     bad_rows = []
 
     def on_bad(index: int, line: int, problem: str) -> None:

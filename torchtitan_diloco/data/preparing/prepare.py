@@ -66,7 +66,7 @@ from torchtitan_diloco.data.preparing.writer import (
     claim_output,
     rows_per_block,
 )
-from torchtitan_diloco.data.selection import BY_PATTERN, CopiedFiles, copies, skipped_note
+from torchtitan_diloco.data.selection import BY_PATTERN, CopiedFiles, repeats, skipped_note
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
 from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import Absent, UserError, os_reason
@@ -78,6 +78,7 @@ logger = logging.getLogger(__name__)
 __all__ = ["Manifest", "Progress", "SettingNames", "ensure_prepared", "load_manifest", "prepare", "verify"]
 
 BATCH_CHARACTERS = 1 << 20
+_FEW_CHUNKS = 4
 _NAMED = 5  # files in one message
 _SETTINGS = "settings.txt"
 _WHOLE_CODE = ", with code kept whole"
@@ -156,7 +157,7 @@ def prepare(
         max_bad_rows: malformed rows to skip and report, in all files together.
         bos: see ``data.sources.bos``.
         check_inputs: receives the inputs' sizes and hashes before anything is tokenised, and may raise.
-        accepts_copies: only warn if much of a folder's text is in equal files, as is done for patterns and named files.
+        accepts_copies: only warn if much of a folder's text is there twice, as is done for patterns and named files.
         progress: called periodically.
         settings: names of the arguments in messages.
         jobs: processes that tokenise; None = as many as there are cores. Their output survives a kill or an
@@ -396,7 +397,7 @@ def _output_problem(error: OSError, target: Path, setting: str) -> str:
 
 
 def _check_copies(job: _Job) -> None:
-    if (found := copies(job.sources.records, whole=job.sources.input_format == "file")) is None:
+    if (found := repeats(job.sources.records, whole=job.sources.input_format == "file")) is None:
         return
     if found.severity == "error" and job.refuses_copies:
         raise CopiedFiles(f"{job.settings.input}: {found.message}; remove the copies, or {BY_PATTERN}")
@@ -428,8 +429,15 @@ def _report_documents(job: _Job, found: Survey, manifest: Manifest) -> None:
 
 
 def _is_large(job: _Job, groups: Sequence[Group]) -> bool:
-    """Return whether the input is worth worker processes and resumable parts."""
+    """Return whether the input is worth resumable parts."""
     return len(groups) > 1 and job.sources.size > CHUNK_BYTES
+
+
+def _workers(job: _Job, groups: Sequence[Group]) -> int:
+    """Return the number of worker processes. For a few chunks, the tokenizer's threads finish before those would pay."""
+    if job.jobs is None and job.sources.size < _FEW_CHUNKS * CHUNK_BYTES:
+        return 0
+    return min(job.jobs or len(os.sched_getaffinity(0)), len(groups))
 
 
 def _documents(job: _Job, tokenizer: CorpusTokenizer) -> Iterator[tuple[int, list[Tokens]]]:
@@ -455,7 +463,7 @@ def _parts(job: _Job, tokenizer: CorpusTokenizer, groups: Sequence[Group], work:
     )
     hashes = [record.sha256 for record in job.sources.records]
     by_path = dict(zip(job.sources.paths, hashes, strict=True))
-    return Parts(work, recipe, groups, job.bad_rows, by_path)
+    return Parts(work, recipe, tokenizer.encoder(), groups, job.bad_rows, by_path)
 
 
 def _documents_of_parts(
@@ -494,7 +502,7 @@ def _fill(
             parts = _parts(job, tokenizer, groups, work)
             journal = work / f"packed-{seq_len}.jsonl"
             assembly = Assembly(journal, parts, packer, writer) if folder.parent == work else None
-            workers = min(job.jobs or len(os.sched_getaffinity(0)), len(groups))
+            workers = _workers(job, groups)
             # Closing stops the workers if the writer fails.
             batches = stack.enter_context(closing(_documents_of_parts(job, parts, workers, assembly)))
         for done, documents in batches:

@@ -112,7 +112,7 @@ def named_files(
                 without_text = {
                     file
                     for _, file in files
-                    if selection.is_media(file.name, whole=whole) or (whole and _is_binary(file))
+                    if selection.is_media(file.name, whole=whole) or (whole and _is_binary(str(file)))
                 }
                 skipped += sorted(without_text)
                 files = [(name, file) for name, file in files if file not in without_text]
@@ -160,9 +160,9 @@ def is_saved_dataset(folder: Path) -> bool:
     return state.is_file() and (any(folder.glob("*.arrow")) or b'"_data_files"' in state.read_bytes())
 
 
-def _is_binary(file: Path) -> bool:
+def _is_binary(file: str) -> bool:
     """Return whether a file among whole documents turns out to hold no plain text."""
-    return format_suffix(file) not in (".txt", ".md") and file.is_file() and is_binary_file(file)
+    return format_suffix(file) not in (".txt", ".md") and os.path.isfile(file) and is_binary_file(Path(file))
 
 
 def _folder_files(folder: Path, setting: str, whole: bool, skipped: list[Path], checked: bool) -> list[str]:
@@ -171,7 +171,7 @@ def _folder_files(folder: Path, setting: str, whole: bool, skipped: list[Path], 
         return saved
     found = list(selection.names_below(folder, partial(_saved_names, setting=setting)))
     names, media = selection.text_files(found, whole=whole)
-    binary = {name for name in names if whole and _is_binary(folder / name)}
+    binary = {name for name in names if whole and _is_binary(f"{folder}/{name}")}
     names = [name for name in names if name not in binary]
     skipped += [folder / name for name in sorted([*media, *binary])]
     if checked:

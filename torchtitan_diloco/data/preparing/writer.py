@@ -122,10 +122,10 @@ class CorpusWriter:
     def add(self, block: Block) -> None:
         """Appends the rows of a block. Raises OSError, for example when the disk is full."""
         self._update(self._hash, block)
-        flat = pa.array(np.ascontiguousarray(block.tokens).reshape(-1))
+        flat = _as_arrow(block.tokens)
         columns = [
             pa.FixedSizeListArray.from_arrays(flat, block.tokens.shape[1]),
-            pa.ListArray.from_arrays(pa.array(block.start_offsets), pa.array(block.start_columns)),
+            pa.ListArray.from_arrays(_as_arrow(block.start_offsets), _as_arrow(block.start_columns)),
         ]
         if self._shard is None:
             self._names.append(_shard_name(len(self._names)))
@@ -157,6 +157,12 @@ class CorpusWriter:
             with self._shard as file:
                 self._shard = None
                 file.write(_END_OF_STREAM)
+
+
+def _as_arrow(values: npt.NDArray[np.integer]) -> pa.Array:
+    """Return the flattened values. ``pa.array`` would import pandas, which takes as long as a megabyte of text."""
+    flat = np.ascontiguousarray(values).reshape(-1)
+    return pa.Array.from_buffers(pa.from_numpy_dtype(flat.dtype), flat.size, [None, pa.py_buffer(flat)])
 
 
 def _shard_name(number: int) -> str:
