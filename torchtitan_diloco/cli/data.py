@@ -311,7 +311,9 @@ class Verify:
             replace(self, path=folder, share="", update=is_token_source(folder)).run()
         folders = checked_parts(self.path, self.share, "CORPUS")  # the hashes are known now
         if repeats := repeats_across_parts(self.path, folders, self.share, "CORPUS"):
-            raise UserError(repeats)
+            if is_token_source(folders[COMMON]):  # --accept overrules that
+                raise UserError(repeats)
+            _warn([repeats])
         print(f"{self.path}: the share {self.share} matches the index")
 
     def _verify_token_files(self, vocabulary: Vocabulary | None) -> None:

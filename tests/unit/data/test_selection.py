@@ -142,9 +142,9 @@ def test_a_site_finds_the_repeats_that_a_list_does_not_show(kind, caplog):
     prepare_share(Path("raw"), Path("listed"), "0-99", 8)
     source = DataSource(path="listed", share="0-99")
     assert "counts twice" in caplog.text and "counts twice" in open_samples(source, TOKENIZER, 8).suspicions
-    with pytest.raises(UserError, match="counts twice"):
-        command("verify", "listed", "--share", "0-99")
     if kind == "tokens":
+        with pytest.raises(UserError, match="counts twice"):
+            command("verify", "listed", "--share", "0-99")
         command("verify", "listed", "--share", "0-99", "--accept")
         assert not open_samples(source, TOKENIZER, 8).suspicions
 
