@@ -94,9 +94,10 @@ def compare(ours: Sequence[str], other: Sequence[str], pairs: int, files: int = 
     ratios = sorted(round(turn[0].cpu_s / turn[1].cpu_s, 2) for turn in turns)
     seconds = [statistics.median(turn[side].cpu_s for turn in turns) for side in (0, 1)]
     figures: dict[str, object] = {
-        "ratio": statistics.median(ratios),
+        "ratio": round(statistics.median(ratios), 2),
         "ratios": ratios,
         "cpu_s": [round(each, 2) for each in seconds],
+        "peak_mb": round(max(turn[0].peak_mb for turn in turns)),
     }
     if files:
         figures["microseconds_per_file"] = round((seconds[0] - seconds[1]) / files * 1e6)

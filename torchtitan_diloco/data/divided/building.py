@@ -252,7 +252,9 @@ def _require_options(output: Path, division: Division, tokenize: Tokenize) -> No
         try:
             tokenize([], made, lambda records: None)
         except UserError as error:
-            raise type(error)(f"{error}. All parts of {output} need the same options at all sites") from error
+            raise type(error)(
+                f"{error}. To change an option, remove all part-NN folders of {output}, at every site"
+            ) from error
 
 
 def _publish(fill: Callable[[Path], None], target: Path) -> None:

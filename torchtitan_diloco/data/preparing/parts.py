@@ -225,7 +225,7 @@ def _make_part(group: Group, target: Path, max_bad_rows: int) -> None:
 
 def _write_part(recipe: Recipe, encoder: Encoder, group: Group, target: Path, max_bad_rows: int) -> None:
     """Write the part, and its malformed rows beside it. If there are too many of those, write only them."""
-    bad_rows = []
+    bad_rows: list[tuple[int, int, int, str]] = []
 
     def on_bad(index: int, line: int, problem: str) -> None:
         part = group[index].part

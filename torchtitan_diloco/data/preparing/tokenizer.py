@@ -21,8 +21,8 @@ from torchtitan_diloco.data.preparing.packing import Encoder
 from torchtitan_diloco.data.preparing.tokenizer_files import (
     ASSETS,
     MORE_TEMPLATES,
-    declared_tokens,
-    infer_eos_id,
+    added_tokens,
+    follow_settings,
     token_text,
 )
 from torchtitan_diloco.errors import UserError
@@ -64,31 +64,6 @@ def _loading(folder: Path, setting: str) -> Iterator[None]:
     except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
         reason = str(error).removeprefix("model.hf_assets_path: ").removeprefix(f"{setting}: ")
         raise UserError(f"{setting}: the tokenizer in {folder} cannot be loaded: {reason}") from error
-
-
-def follow_settings(backend: "Tokenizer", folder: Path, eos_id: int | None, setting: str) -> int | None:
-    """Apply the settings that transformers saves and TorchTitan ignores, and return the id that ends a document.
-
-    ``eos_id`` is the one that tokenizer_config.json declares.
-    """
-    from tokenizers import AddedToken
-
-    backend.no_padding()
-    backend.no_truncation()
-    end_id = infer_eos_id(folder, backend, setting) if eos_id is None else eos_id
-    named, unnamed = declared_tokens(folder, setting)
-    added = added_tokens(backend).values()
-    lacking = {**dict.fromkeys(named.values(), True), **unnamed}
-    backend.add_tokens(
-        [AddedToken(t, special=is_special) for t, is_special in lacking.items() if t not in added]
-    )
-    config = read_config(folder / "tokenizer_config.json", setting)
-    backend.encode_special_tokens = bool(config.get("split_special_tokens"))
-    return end_id
-
-
-def added_tokens(backend: "Tokenizer") -> dict[int, str]:
-    return {i: token.content for i, token in sorted(backend.get_added_tokens_decoder().items())}
 
 
 class _Opened(NamedTuple):

@@ -105,3 +105,28 @@ def infer_eos_id(folder: Path, tokenizer: "Tokenizer", setting: str) -> int | No
         return int(model["eos_token_id"])
     usual = [i for i, added in tokenizer.get_added_tokens_decoder().items() if added.content in _USUAL_EOS]
     return usual[0] if len(usual) == 1 else None
+
+
+def follow_settings(backend: "Tokenizer", folder: Path, eos_id: int | None, setting: str) -> int | None:
+    """Apply the settings that transformers saves and TorchTitan ignores, and return the id that ends a document.
+
+    ``eos_id`` is the one that tokenizer_config.json declares.
+    """
+    from tokenizers import AddedToken
+
+    backend.no_padding()
+    backend.no_truncation()
+    end_id = infer_eos_id(folder, backend, setting) if eos_id is None else eos_id
+    named, unnamed = declared_tokens(folder, setting)
+    added = added_tokens(backend).values()
+    lacking = {**dict.fromkeys(named.values(), True), **unnamed}
+    backend.add_tokens(
+        [AddedToken(t, special=is_special) for t, is_special in lacking.items() if t not in added]
+    )
+    config = read_config(folder / "tokenizer_config.json", setting)
+    backend.encode_special_tokens = bool(config.get("split_special_tokens"))
+    return end_id
+
+
+def added_tokens(backend: "Tokenizer") -> dict[int, str]:
+    return {i: token.content for i, token in sorted(backend.get_added_tokens_decoder().items())}

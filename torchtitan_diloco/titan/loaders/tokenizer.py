@@ -13,11 +13,12 @@ from jinja2 import nodes
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from torchtitan_diloco.config.tokenizer import SPECIAL_KEYS
-from torchtitan_diloco.data.preparing.tokenizer import added_tokens, follow_settings
 from torchtitan_diloco.data.preparing.tokenizer_files import (
     GENERATION_MARK,
+    added_tokens,
     chat_templates,
     declared_tokens,
+    follow_settings,
 )
 from torchtitan_diloco.errors import UserError
 
