@@ -253,7 +253,7 @@ def _require_options(output: Path, division: Division, tokenize: Tokenize) -> No
             tokenize([], made, lambda records: None)
         except UserError as error:
             raise type(error)(
-                f"{error}. To change an option, remove all part-NN folders of {output}, at every site"
+                f"{error}. To change an option, remove all parts of {output}, at every site"
             ) from error
 
 
