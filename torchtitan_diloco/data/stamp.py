@@ -105,12 +105,10 @@ class Stamp:
         real_folder = cache(os.path.realpath)  # it takes a ``stat`` for each part of a path
 
         def real_path(file: Path, state: _State) -> str:
+            if state.is_link:
+                return os.path.realpath(file)
             folder, slash, name = str(file).rpartition("/")
-            return (
-                os.path.realpath(file)
-                if state.is_link
-                else f"{real_folder(folder + slash).rstrip('/')}/{name}"
-            )
+            return f"{real_folder(folder + slash).rstrip('/')}/{name}"
 
         paths = map(real_path, self._files, states)
         return [

@@ -1,13 +1,16 @@
 """Compare the options that decide a corpus's tokens with those in its manifest."""
 
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.config.schema.diloco import Bos
 from torchtitan_diloco.data.manifest import Manifest
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
+from torchtitan_diloco.data.preparing.tokenizer_files import file_versions
 from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.migrations.corpora import UNCHECKED_OPTIONS
@@ -25,12 +28,17 @@ class Options:
 
     def tokenizer(self, setting: str = "model.hf_assets_path") -> CorpusTokenizer:
         """Open the tokenizer with the BOS rule. Raises UserError naming ``setting``."""
-        omits_bos = self.bos != "always" and not vocabulary_of(self.tokenizer_dir).adds_bos
-        return CorpusTokenizer(assets.resolve(self.tokenizer_dir), setting=setting, omits_bos=omits_bos)
+        return CorpusTokenizer(
+            assets.resolve(self.tokenizer_dir), setting=setting, omits_bos=self._omits_bos()
+        )
+
+    def _omits_bos(self) -> bool:
+        return self.bos != "always" and not vocabulary_of(self.tokenizer_dir).adds_bos
 
     def differences(self, manifest: Manifest, setting: str = "model.hf_assets_path") -> dict[str, str]:
         """Return the corpus's value of each option that differs, by its key. Raises as `tokenizer` does."""
-        tokenizer = self.tokenizer(setting)
+        folder = assets.resolve(self.tokenizer_dir).absolute()
+        tokenizer = _identity(folder, file_versions(folder), setting)
         recorded = manifest.tokenizer
         has_bos = recorded.bos_id is not None
         formats = ("auto", "whole-code") if self.input_format is None else (self.input_format,)
@@ -40,7 +48,7 @@ class Options:
             tokenizer.settings_sha256,
         ):
             found["tokenizer"] = recorded.path
-        elif self.bos != "auto" and has_bos != (tokenizer.bos_id is not None):
+        elif self.bos != "auto" and has_bos != (tokenizer.names_bos and not self._omits_bos()):
             found["bos"] = "always" if has_bos else "tokenizer"
         if manifest.seq_len != self.seq_len:
             found["seq_len"] = str(manifest.seq_len)
@@ -49,6 +57,19 @@ class Options:
         if manifest.input_format not in formats:
             found["format"] = "none" if manifest.input_format == "whole-code" else manifest.input_format
         return found
+
+
+class _Identity(NamedTuple):
+    sha256: str
+    settings_sha256: str
+    names_bos: bool
+
+
+@lru_cache(maxsize=8)
+def _identity(folder: Path, versions: object, setting: str) -> _Identity:
+    """Load a tokenizer once for all sources, while its files have these ``versions``."""
+    tokenizer = CorpusTokenizer(folder, setting=setting)
+    return _Identity(tokenizer.sha256, tokenizer.settings_sha256, tokenizer.bos_id is not None)
 
 
 def as_flags(differences: dict[str, str]) -> str:

@@ -191,9 +191,8 @@ def prepare(
     if not (inputs or is_new):
         return _with_options(target, options, settings)
     _require_apart(inputs, target, settings)
-    tokenizer_sha256(
-        assets.resolve(tokenizer_dir), setting=settings.tokenizer
-    )  # fails before the long hashing
+    # A missing tokenizer must show before the inputs are hashed, which can take hours.
+    tokenizer_sha256(assets.resolve(tokenizer_dir), setting=settings.tokenizer)
     hashing = Stamp(target / "inputs", []).progress()
     sources = Sources.find(inputs, text_key, settings.input, input_format or "auto", hashing, checked=is_new)
     are_folders = all(map(os.path.isdir, inputs)) and len(set(inputs)) == len(inputs)
@@ -488,11 +487,8 @@ def _fill(
     """Writes everything into `folder`. If that is inside `work`, it may hold the start of an earlier attempt."""
     options = job.options
     seq_len = options.seq_len
-    if (
-        tokenizer.omits_bos
-        and options.bos == "auto"
-        and vocabulary_of(options.tokenizer_dir).bos_id is not None
-    ):
+    is_left_out = tokenizer.omits_bos and options.bos == "auto"
+    if is_left_out and vocabulary_of(options.tokenizer_dir).bos_id is not None:
         (folder / WITHOUT_BOS).touch()
     packer = Packer(seq_len, rows_per_block(seq_len, tokenizer.dtype), tokenizer.dtype)
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -53,6 +54,16 @@ def download(given: str, patterns: list[str], setting: str) -> str:
         raise Absent(
             f"{setting}: {given} is not a folder, and cannot be downloaded from the Hugging Face Hub: {reason}"
         ) from error
+
+
+def file_versions(folder: Path) -> tuple[tuple[str, int, int, int], ...]:
+    """Identify a tokenizer's files as they are now, for a cache's key."""
+    versions = []
+    for name in (*TOKENIZER_FILES, "added_tokens.json"):
+        with suppress(OSError):  # a tokenizer has only some of these files
+            status = (folder / name).stat()
+            versions.append((name, status.st_ino, status.st_size, status.st_ctime_ns))
+    return tuple(versions)
 
 
 def token_text(token: Any) -> Any:

@@ -34,7 +34,7 @@ from torchtitan_diloco.data.corpus import (
 )
 from torchtitan_diloco.data.preparing.packing import special_ids_around
 from torchtitan_diloco.data.preparing.tokenizer import load_tokenizer, open_tokenizer
-from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, infer_eos_id, token_text
+from torchtitan_diloco.data.preparing.tokenizer_files import file_versions, infer_eos_id, token_text
 from torchtitan_diloco.data.tokens.formats import TokenFile, recorded_tokenizer, truncated
 from torchtitan_diloco.data.tokens.listing import SETTING, companions
 from torchtitan_diloco.data.tokens.megatron import read_index
@@ -77,12 +77,7 @@ class Vocabulary:
 def vocabulary_of(tokenizer_dir: str | Path) -> Vocabulary:
     """Describe a tokenizer. It is loaded once for all sources, while its files are unchanged. Raises UserError."""
     folder = assets.resolve(tokenizer_dir).absolute()
-    versions = []
-    for name in TOKENIZER_FILES:
-        with suppress(OSError):  # a tokenizer has only some of these files
-            status = (folder / name).stat()
-            versions.append((name, status.st_ino, status.st_size, status.st_ctime_ns))
-    return _load_vocabulary(folder, tuple(versions))
+    return _load_vocabulary(folder, file_versions(folder))
 
 
 @lru_cache(maxsize=8)
