@@ -45,12 +45,12 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     config = _island_settings(resolved, quiet)
     from torchtitan_diloco.config.validation.consistency import (
         agreement,
-        corpus_agreement,
         inner_settings,
         lockstep_agreement,
     )
     from torchtitan_diloco.data.reading.chat import chat_file
     from torchtitan_diloco.data.reading.samples import held_out_placement
+    from torchtitan_diloco.data.site.facts import described_corpora
     from torchtitan_diloco.outer.spec import CHAT_ENCODING, HELD_OUT_FROM
     from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader, HeldOutLoader
     from torchtitan_diloco.titan.loaders.first_rank import rank_0_first
@@ -72,11 +72,10 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         corpora = _open_corpora(config)
         for warning in document_warnings(config) if _warns(quiet) else ():
             logger.warning("%s", warning)
-        digests = [one["digest"] for one in corpora.values()]
         placement = held_out_placement(config)
         if config.data.held_out:
             shared[HELD_OUT_FROM] = placement
-        shared |= corpus_agreement(config, digests)
+        shared |= described_corpora(config, corpora)
         replaced["dataloader"] = CorpusDataLoader.Config(
             sources=config.data.sources,
             seed=config.data.seed,

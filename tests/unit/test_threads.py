@@ -49,6 +49,7 @@ HAS_POOL = {
     "hub/http/bodies.py", "hub/http/routes.py", "hub/speed.py", "hub/storage/result_log.py",
     "hub/storage/journal.py", "hub/workers/service.py", "net/chunks.py", "outer/kernels/jit.py",
     "outer/kernels/tiles.py", "workflows/init/transfer.py", "titan/checkpoint/manager.py", "hub/core/run.py",
+    "data/site/download.py",
 }  # fmt: skip
 """Add a file only if it reads the result of each job, or passes the job's future to ``util.runtime.follow``."""
 HAS_NO_FUTURE = ("writes.submit", "transport.submit", "tasks.create_task", "pumps.create_task")

@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_diloco.api.run import Evaluation, Run
-from torchtitan_diloco.api.training import TrainingFailed, init, train
+from torchtitan_diloco.api.training import TrainingFailed, init, prepare, train
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.outer.optim.registry import register_outer_optimizer
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [  # noqa: RUF022 (the order of the reference page)
     "init",
+    "prepare",
     "train",
     "Run",
     "Evaluation",

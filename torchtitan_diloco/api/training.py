@@ -1,5 +1,6 @@
-"""Write a run's file and train it, as the commands `init` and `run` do."""
+"""Write a run's file, make its data and train it, as the commands `init`, `data prepare` and `run` do."""
 
+import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -31,11 +32,13 @@ def init(
     file: str | Path,
     *,
     recipe: str = "quickstart",
-    text: str | Path | None = None,
-    text_key: str = "text",
+    text: str | Path | Sequence[str | Path] | None = None,
+    weights: Sequence[float] | None = None,
+    text_key: str | Sequence[str] = "text",
     format: InputFormat | None = None,
     tokenizer: str | Path | None = None,
     model: str | Path | None = None,
+    hf_config: str | Path | None = None,
 ) -> Path:
     """Write a starting TOML file as ``torchtitan-diloco init`` does, and return its path.
 
@@ -43,11 +46,13 @@ def init(
         file: The file to create. If any release has written it for the same arguments, it stays as it is, so a script can
             run twice. The settings in which it differs from a new file are printed.
         recipe: One of the names that ``torchtitan-diloco init --list`` prints.
-        text: A text, Markdown, code, JSONL, CSV or Parquet file, or a folder of them, to train on.
-        text_key: The JSONL key or table column that contains the text.
+        text: A text, Markdown, code, JSONL, CSV or Parquet file, or a folder of them, to train on. Several make a mixture.
+        weights: One for each text. By default, the texts are weighed by their tokens.
+        text_key: The JSONL key or table column that contains the text, or one for each text.
         format: The text's format, as for ``data prepare``. By default, it is detected, and a text file is one document.
         tokenizer: A tokenizer's folder or Hub name. By default, the model's, or a small one that is trained on the text.
         model: The folder or Hub name of a pretrained Llama or Qwen3 model to continue.
+        hf_config: A Hugging Face config.json, its folder or its Hub name, to train that model from scratch.
 
     Raises:
         UserError: The recipe is unknown, an input cannot be used, or the file exists and was not written for these
@@ -56,13 +61,19 @@ def init(
     from torchtitan_diloco.cli.init import draft_of, recipes
 
     file = Path(file)
-    text, tokenizer, model = (None if path is None else str(path) for path in (text, tokenizer, model))
-    inputs = Inputs(text=text, text_key=text_key, format=format, tokenizer=tokenizer, model=model)
-    if (
-        text
-        and inputs == Inputs(text=text)
-        and is_earlier_starting_file(file, text, recipes().get(recipe, ""))
-    ):
+    texts = [str(text)] if isinstance(text, str | os.PathLike) else list(map(str, text or ()))
+    keys = [text_key] if isinstance(text_key, str) else list(text_key)
+    inputs = Inputs(
+        text=tuple(texts),
+        weights=",".join(map(str, weights)) if weights else None,
+        text_key=() if keys == ["text"] else tuple(keys),
+        format=format,
+        tokenizer=None if tokenizer is None else str(tokenizer),
+        model=None if model is None else str(model),
+        hf_config=None if hf_config is None else str(hf_config),
+    )
+    has_only_one_text = len(texts) == 1 and inputs == Inputs(text=inputs.text)
+    if has_only_one_text and is_earlier_starting_file(file, texts[0], recipes().get(recipe, "")):
         return file
     draft = draft_of(recipe, file, inputs)
     edits = edits_of(file, draft.toml())
@@ -78,6 +89,31 @@ def init(
     for remark in draft.remarks:
         print(remark)  # noqa: T201
     return file
+
+
+def prepare(
+    file: str | Path,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    island: int | None = None,
+    jobs: int | None = None,
+    quiet: bool = False,
+) -> dict[str, str]:
+    """Make one island's data as ``torchtitan-diloco data prepare FILE`` does, and return each source's digest by its path.
+
+    Args:
+        file: The run's TOML file.
+        overrides: Settings that win over the file.
+        island: The island's id, which is needed if the islands read different data.
+        jobs: Tokenizer processes. By default, one per core.
+        quiet: Print only warnings.
+
+    Raises:
+        UserError: A setting or an input is wrong, or a download has failed. The next call resumes.
+    """
+    arguments = {"file": file, "settings": as_arguments(overrides or {}), "island": island, "jobs": jobs}
+    digests: dict[str, str] = call("prepare", arguments, quiet=quiet)[0]
+    return digests
 
 
 def train(

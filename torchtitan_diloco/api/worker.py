@@ -28,6 +28,12 @@ def train(file: str, settings: list[str], flags: list[str], reuse: bool) -> dict
     return {"folder": str(folder), "code": main(argv)}
 
 
+def prepare(file: str, settings: list[str], island: int | None, jobs: int | None) -> dict[str, str]:
+    from torchtitan_diloco.cli.data import Prepare
+
+    return Prepare(island=island, jobs=jobs).prepare_site(Path(file), settings)
+
+
 def evaluate(flags: list[str]) -> dict[str, Any]:
     from torchtitan_diloco.cli.eval import PARSER, measure
 
@@ -58,6 +64,7 @@ def generate(flags: list[str], prompt: str) -> str:
 
 
 TASKS: dict[str, Callable[..., Any]] = {
+    "prepare": prepare,
     "train": train,
     "evaluate": evaluate,
     "export": export,

@@ -1,5 +1,6 @@
 """`torchtitan-diloco amend`: change settings of a live run on all islands."""
 
+import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,10 +13,11 @@ import tyro
 from torchtitan_diloco.cli.arguments import Parser, shown
 from torchtitan_diloco.cli.lighthouse_status import remote_gloo_run
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
-from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -161,7 +163,7 @@ def read(
     config = resolved.config
     given = [key for key, origin in resolved.origins.items() if origin == COMMAND_LINE]
     changes = {key: get(config, key) for key in given if not key.startswith("job.")}  # job.* selects the run
-    changes = with_options(changes, weights, len(config.data.sources), lr_scale)
+    changes = with_options(changes, weights, _source_count(config), lr_scale)
     require_amendable(config, changes, AMEND_CHOICES)
     if TOKENS in changes and load_config(file).config.training.cooldown_tokens:
         raise UserError(f"{TOKENS}: this run is a cooldown; restart it with more training.cooldown_tokens")
@@ -178,6 +180,14 @@ def read(
         return run, changes
     require_expanded(config, [DUMP_FOLDER])
     return run_folder(config), changes
+
+
+def _source_count(config: RunConfig) -> int | None:
+    """Return the number of sources of the islands here; None if that varies, so that the islands must check it."""
+    views = island_configs(config)
+    here = [view for view in views if os.path.isdir(island_folder(view))]
+    counts = {len(view.data.sources) for view in here or views}
+    return counts.pop() if len(counts) == 1 else None
 
 
 def _read_without_file(

@@ -2,11 +2,12 @@
 
 import json
 import os
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -15,14 +16,19 @@ import numpy as np
 import tyro
 
 from torchtitan_diloco.cli.arguments import (
+    ISLAND_ID,
     Also,
     Parser,
     shown,
     shown_as_output,
 )
 from torchtitan_diloco.cli.sources import run_folders
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.parsing.expansion import require_expanded
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.config.schema.ranges import SHARE_FORM, is_share
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.auditing.audit import audit_run, describe_report
 from torchtitan_diloco.data.corpus import first_tokens
 from torchtitan_diloco.data.divided.building import (
@@ -61,34 +67,49 @@ from torchtitan_diloco.data.tokens.source import TokenSource, described_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields, token_lines
-from torchtitan_diloco.slurm.sites.profiles import load_site
+from torchtitan_diloco.slurm.sites.profiles import load_site, site_here
 from torchtitan_diloco.util import units
 from torchtitan_diloco.workflows.init.transfer import Files, Place, Transfer
 from torchtitan_diloco.workflows.run.signals import interruptible
 
 _FLAGS = SettingNames(input="--input", output="--output", tokenizer="--tokenizer", seq_len="--seq-len")
+_OF_A_FILE = ("file", "island", "site", "submit")
 
 
 @dataclass(kw_only=True, slots=True)
 class Prepare:
-    """Tokenize text and pack it into a corpus folder.
+    """Make a site's data from the run's file, or tokenize one input and pack it into a corpus folder.
 
-    A file of code or Markdown is one document, and in other text, blank lines separate the documents. A JSONL file has one
-    document per line, and a table has one per row. If the input exceeds 16 MiB, a command that was interrupted or has
-    failed resumes when you run it again.
+    With FILE, the command downloads, prepares and verifies all that one island reads, with the run's tokenizer and options.
+    The tasks of a Slurm array divide that work. Any setting of FILE can be overridden with --section.key value.
+
+    Without FILE, it needs --input, --tokenizer, --seq-len and --output. A file of code or Markdown is one document, and in
+    other text, blank lines separate the documents. A JSONL file has one document per line, and a table has one per row.
+
+    A command that was interrupted or has failed resumes when you run it again, if the input exceeds 16 MiB.
     """
 
-    input: Annotated[tuple[str, ...], shown("SOURCE...")]
+    file: Annotated[Path | None, tyro.conf.Positional, shown("FILE", "none")] = None
+    """The run's TOML file."""
+    island: Annotated[int | None, shown("N", "the only island, or the only one at --site"), ISLAND_ID] = None
+    """With FILE, the island whose data to make."""
+    site: Annotated[
+        str | None, shown("SITE", "the island's site in [[islands]], or detected from the hostname")
+    ] = None
+    """With FILE, the name of the cluster's site profile."""
+    submit: tyro.conf.FlagCreatePairsOff[bool] = False
+    """With FILE, only download here, and leave the rest to a Slurm job, for which `slurm submit` makes the chain wait."""
+    input: Annotated[tuple[str, ...], shown("SOURCE...", "none")] = ()
     """The text to read: files (which may be compressed), folders, quoted globs, hf:DATASET[:CONFIG[:SPLIT]] or
     bundled:kjv.
     """
-    tokenizer: Annotated[str, shown("TOKENIZER")]
+    tokenizer: Annotated[str, shown("TOKENIZER", "none")] = ""
     """A Hugging Face tokenizer, given as its folder, its tokenizer.json or its Hub name (OWNER/NAME); or
     bundled:bpe2048.
     """
-    seq_len: Annotated[int, shown("N")]
+    seq_len: Annotated[int | None, shown("N", "none")] = None
     """Tokens per sequence. It must equal training.seq_len of the runs that read the corpus."""
-    output: Annotated[Path, shown_as_output("FOLDER")]
+    output: Annotated[Path | None, shown_as_output("FOLDER", "none")] = None
     """The corpus folder to create."""
     text_key: Annotated[str, shown("KEY")] = "text"
     """The JSONL key or table column that contains the text."""
@@ -109,19 +130,85 @@ class Prepare:
     is the folder with the files that `data files` lists. Token files are linked, not tokenized.
     """
 
-    def run(self) -> None:
+    def run(self, overrides: Sequence[str] = ()) -> None:
         """Prepares and shows a summary."""
-        if not (self.share or is_divided(self.output)):
-            print(
-                _summary(
-                    self.output, self._prepare(self.input, self.output, lambda records: None, self.format)
+        given = [each.name for each in fields(self) if getattr(self, each.name) != each.default]
+        if self.file:
+            if extra := [name for name in given if name not in (*_OF_A_FILE, "jobs", "max_bad_rows")]:
+                raise UserError(
+                    f"{_flags(extra)}: the run's file describes the data; leave this out, or FILE"
                 )
-            )
+            self.prepare_site(self.file, overrides)
+            return
+        if extra := [name for name in given if name in _OF_A_FILE]:
+            raise UserError(f"{_flags(extra)}: needs the run's file; give that first")
+        if overrides:
+            raise UserError(f"{overrides[0]}: is a setting of a run; give the run's file first")
+        if missing := [name for name in ("input", "tokenizer", "seq_len", "output") if name not in given]:
+            raise UserError(f"{_flags(missing)}: missing; give that, or only the run's file")
+        assert self.output is not None
+        if not (self.share or is_divided(self.output)):
+            manifest = self._prepare(self.input, self.output, lambda records: None, self.format)
+            print(_summary(self.output, manifest))
             return
         share = _checked_share(self.share)
         tokenize = partial(self._prepare, form=self.format or default_format_of_parts(self.output))
         parts = prepare_share(self.input, self.output, share, tokenize)
         print(f"{self.output}: the {len(parts)} parts of the share {self.share} are ready")
+
+    def prepare_site(self, file: Path, overrides: Sequence[str]) -> dict[str, str]:
+        """Make the island's data, and return the digests by path; none if a job has yet to make them."""
+        # These import HTTP clients and all checks, which the other subcommands do not need.
+        from torchtitan_diloco.cli.preflight import island_of
+        from torchtitan_diloco.cli.slurm import site_of
+        from torchtitan_diloco.data.site.building import Builder
+        from torchtitan_diloco.slurm.job import Job
+        from torchtitan_diloco.slurm.preparation import submit_preparation
+        from torchtitan_diloco.slurm.script import preparation_script, script_paths
+        from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
+        from torchtitan_diloco.workflows.run.site_data import SiteData
+
+        resolved = with_defaults_of_hub(load_config(file, overrides))
+        if self.site:
+            load_site(self.site, file)  # report an unknown site before selecting the island
+        island = island_of(resolved.config, self._island_in(resolved.config, file), self.site).island.id
+        report = partial(print, file=sys.stderr, flush=True)
+        builder = partial(
+            Builder, jobs=self.jobs, max_bad_rows=self.max_bad_rows, report=report, watch=_preparing
+        )
+        data = SiteData(resolved, island, builder, report)
+        if self.submit and not data.is_ready():
+            job = Job.of_island(data.config, load_site(site_of(self.site, file, data.config), file))
+            require_expanded(data.config, script_paths(job))
+            data.fetch()
+            arguments = [*overrides, f"--max-bad-rows={self.max_bad_rows}"]
+            arguments += [f"--jobs={self.jobs}"] if self.jobs else []
+            render = partial(
+                preparation_script, job, file, arguments, resolved.expanded, resolved.written_paths
+            )
+            submit_preparation(job, render, print)
+            return {}
+        digests = data.prepare()
+        for path, digest in digests.items():
+            print(f"{path} is ready; digest {digest[:12]}")
+        if not digests:
+            print(f"{file} has no [[data.sources]] to prepare")
+        return digests
+
+    def _island_in(self, run: RunConfig, file: Path) -> int:
+        """Return the island that the options or the hostname select. Any will do if all read the same data."""
+        if self.island is not None:
+            return self.island
+        site = self.site or site_here(socket.getfqdn(), file)
+        here = [table.id for table in run.islands if table.site == site]
+        if len(here) == 1:
+            return here[0]
+        first, *others = island_configs(run)
+        is_alike = all(other.data == first.data and other.model == first.model for other in others)
+        # The chain that waits for a job is that of one island.
+        if not is_alike or (self.submit and len(run.island_ids) > 1):
+            raise UserError(f"--island: specify which island this is ({', '.join(map(str, run.island_ids))})")
+        return first.island.id
 
     def _prepare(
         self,
@@ -130,6 +217,7 @@ class Prepare:
         check: Callable[[Sequence[FileRecord]], None],
         form: Format | None,
     ) -> Manifest:
+        assert self.seq_len is not None
         with _preparing() as progress:
             return prepare(
                 inputs,
@@ -153,7 +241,7 @@ class Divide:
     """Divide a corpus into random parts by its files, so that each site stores only a share of it.
 
     The output gets an index, of which every site needs a copy. Token files and the files of a prepared corpus are also
-    linked into the parts. Text becomes parts with `data prepare --share`.
+    linked into the parts. Text becomes parts with `data prepare`.
     """
 
     input: Annotated[str, shown("CORPUS", "none")] = ""
@@ -406,14 +494,19 @@ Command = (
     | Annotated[Inspect, tyro.conf.subcommand("inspect")]
     | Annotated[Audit, tyro.conf.subcommand("audit")]
 )
-PARSER = Parser[Any]("data", Command)
+PARSER = Parser[Any]("data", Command, with_settings=Prepare)
 
 
 def main(argv: list[str]) -> int:
     """Runs ``data`` with the arguments after it; returns the exit code. Raises UserError."""
-    command, _ = PARSER.parse(argv)
+    command, overrides = PARSER.parse(argv)
     with interruptible():
-        return command.run() or 0
+        code = command.run(overrides) if overrides else command.run()
+    return code or 0
+
+
+def _flags(names: Iterable[str]) -> str:
+    return ", ".join(f"--{name.replace('_', '-')}" for name in names)
 
 
 @contextmanager

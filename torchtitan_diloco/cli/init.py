@@ -51,10 +51,14 @@ class InitOptions:
     """Name of the recipe to copy."""
     output: Annotated[Path | None, shown_as_output("FILE", "RECIPE.toml, or run.toml with --sites")] = None
     """The file to create. An existing file is never overwritten."""
-    text: Annotated[str | None, shown("PATH", "the recipe's own data")] = None
-    """Train on this text, Markdown, code, JSONL, CSV or Parquet file, or on a folder or quoted glob of them."""
-    text_key: Annotated[str, shown("KEY")] = "text"
-    """The JSONL key or table column that contains the text."""
+    text: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, shown("PATH", "the recipe's own data")] = ()
+    """Train on this text, Markdown, code, JSONL, CSV or Parquet file, or on a folder or quoted glob of them. With --sites,
+    also hf://datasets/OWNER/NAME/FILES. Repeat it for a mixture.
+    """
+    weights: Annotated[str | None, shown("W,W...", "by their tokens")] = None
+    """The weights of the texts, in order, such as 3,1."""
+    text_key: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, shown("KEY", "text")] = ()
+    """The JSONL key or table column that contains the text. Give it once, or once per text."""
     format: Annotated[InputFormat | None, shown("FORMAT", "detected, and a text file is one document")] = None
     """Format of the text, as for `data prepare`."""
     tokenizer: Annotated[
@@ -65,8 +69,10 @@ class InitOptions:
     """Continue this pretrained dense language model, given as its folder or its Hub name (OWNER/NAME). With --sites,
     a flavor such as llama3:8B or qwen3:14B trains from scratch.
     """
-    hf_config: Annotated[str | None, shown("FILE", "that in --model")] = None
-    """With --sites, a copy of the config.json of a --model folder that exists only at the sites."""
+    hf_config: Annotated[str | None, shown("CONFIG", "that in --model")] = None
+    """Train the model of this config.json, folder or Hub name from scratch. With --model, it is a copy of the config.json
+    of a folder that exists only at the sites.
+    """
     sites: Annotated[tuple[str, ...], shown("SITE...", "this machine")] = ()
     """The clusters to train on, with one island each. `slurm sites` lists them."""
     wan: Annotated[tuple[str, ...], tyro.conf.UseAppendAction, shown("RATE,DELAY", "none")] = ()
@@ -84,7 +90,7 @@ class InitOptions:
     ] = ()
     """Time of one inner step at the sites. Give it once, or once per site. The batch then does not grow for a slow link."""
     shares: tyro.conf.FlagCreatePairsOff[bool] = False
-    """With --sites, let each site store only the share of the corpus that `plan` proposes."""
+    """With --sites, let each site store only the share of the corpora that `plan` proposes."""
     queued: Annotated[tuple[float, ...], tyro.conf.UseAppendAction, shown("FRACTION", "0")] = ()
     """With --shares, the part of the time that a site is expected to wait in its queue. Give it once, or once per site."""
     list: tyro.conf.FlagCreatePairsOff[bool] = False

@@ -2,6 +2,7 @@
 
 import socket
 import sys
+import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -25,7 +26,8 @@ from torchtitan_diloco.observe.reading import current_step, latest_event, read_s
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.slurm import client, queue
 from torchtitan_diloco.slurm.chain import Chain
-from torchtitan_diloco.slurm.job import GAP, Job
+from torchtitan_diloco.slurm.job import GAP, PREPARE, Job
+from torchtitan_diloco.slurm.preparation import failure_of, require_no_failure
 from torchtitan_diloco.slurm.publishing import choose_publish_options
 from torchtitan_diloco.slurm.queue import match_gap_job, stop_island
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
@@ -147,7 +149,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     if options.site:
         load_site(options.site, options.file)  # report an unknown site before selecting the island
     config = island_of(run, options.island, options.site)
-    profile = load_site(site_of(options, config), options.file)
+    profile = load_site(site_of(options.site, options.file, config, dry_run=options.dry_run), options.file)
     job = Job.of_island(config, profile)
     require_expanded(config, script_paths(job))
     if config.slurm.requeue and options.chain > 1:
@@ -187,18 +189,18 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     return 0
 
 
-def site_of(options: Submit, config: RunConfig) -> str:
+def site_of(given: str | None, file: Path, config: RunConfig, *, dry_run: bool = False) -> str:
     """Return the island's site name. Raise UserError if it is unknown or conflicts with the hostname."""
     said = config.site_of(config.island.id)
-    here = None if options.site else site_here(socket.getfqdn(), options.file)
-    if said and here and said != here and not options.dry_run:
+    here = None if given else site_here(socket.getfqdn(), file)
+    if said and here and said != here and not dry_run:
         raise UserError(
             f"--island {config.island.id}: this is {here}, and its [[islands]] table assigns it to {said}; submit "
             f"it there, or pass --site {said} if this is {said} after all"
         )
-    name = options.site or said or here
+    name = given or said or here
     if name is None:
-        known = ", ".join(site_names(options.file))
+        known = ", ".join(site_names(file))
         raise UserError(f"--site: cannot detect the site from the hostname; give one of {known}")
     return name
 
@@ -238,6 +240,7 @@ def start(job: Job, script: str, gap_script: str, options: Submit) -> None:
     if options.add:
         chain.require_not_stopped()
     chain.await_ending()
+    require_no_failure(job.config, chain.follow_preparation())
     if not options.rejoin and (finished := why_finished(job.config, chain.folder)):
         if not options.if_missing:
             raise UserError(finished)
@@ -251,7 +254,7 @@ def start(job: Job, script: str, gap_script: str, options: Submit) -> None:
         running = sum(each.is_running for each in jobs)
         if pending or running:  # a record without jobs means a cancellation
             record_chain(chain.folder, pending=pending, running=running, limits=job.config.alerts)
-        match_gap_job(job, gap_script, IslandPaths(chain.folder).logs, say, warn)
+        match_gap_job(job, gap_script, IslandPaths(chain.folder).logs, say, warn, chain.after)
         if runs_at_island(job.config):
             choose_publish_options(job, IslandPaths(chain.folder).logs, warn)
 
@@ -303,13 +306,20 @@ def of_island(
 ) -> None:
     """Show, drain or cancel the jobs of one island."""
     folder = run / island_name(island)
+    # Most islands have no preparation under way, and need no further call of squeue.
+    preparing = queue.preparation_jobs(run, island) if IslandPaths(folder).preparing.exists() else []
     if isinstance(command, Status):
-        show(island, folder, jobs)
+        show(island, folder, [*preparing, *jobs])
+        if failure := failure_of(folder, preparing):
+            print(textwrap.indent(failure, "  "))
         return
     is_drain = isinstance(command, Drain)
     # First, so that a job's last report has it.
     record_chain(folder, pending=0, running=0, stopped=[job.number for job in jobs])
     running, waiting = stop_island(run, island, jobs, partial(drain, folder) if is_drain else client.cancel)
+    if preparing:
+        client.cancel(preparing)
+        print(f"island {island}: the preparation of its data is cancelled, and `data prepare` resumes it")
     ended = "signalled to drain" if is_drain else "cancelled"
     print(f"island {island}: {running} running {ended}, {waiting} waiting cancelled")
 
@@ -352,7 +362,8 @@ def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:
     for job in jobs:
         start = f", to start at {job.start}" if job.start[:1].isdigit() else ""
         about = f"{job.why}{start}" if job.state == "PENDING" else f"{job.left} left"
-        print(f"  job {job.number} {job.state}, {about}" + " (for gaps)" * job.name.endswith(GAP))
+        purpose = " (for gaps)" * job.name.endswith(GAP) + " (prepares the data)" * job.name.endswith(PREPARE)
+        print(f"  job {job.number} {job.state}, {about}{purpose}")
 
 
 def show_sites(name: str | None) -> None:

@@ -50,7 +50,7 @@ from torchtitan_diloco.outer.registry import OPTION_TABLES, OUTER, is_known, is_
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
 
 _ID, _COUNT = "island.id", "semi_sync.num_islands"
-_ADDING = ("slurm.directives", "slurm.publish_directives", "slurm.setup")
+_ADDING = ("slurm.directives", "slurm.publish_directives", "slurm.prepare_directives", "slurm.setup")
 """Lists that repeated command-line options append to; for other keys the last value wins."""
 _SOURCES, _SHARED = "data.sources", "data.shared"
 
@@ -123,8 +123,19 @@ def _resolve(
     ]
     changed = frozenset(expansion.changed)
     path = Path(loader.file)
+    unread = tuple(loader.unread_sources())
     return Resolved(
-        config, origins, path, remarks, changed, expansion.written, weights_at, kept, words, loader.text
+        config,
+        origins,
+        path,
+        remarks,
+        changed,
+        expansion.written,
+        weights_at,
+        kept,
+        words,
+        loader.text,
+        unread,
     )
 
 
@@ -178,6 +189,7 @@ class _Loader:
 
     def config(self, layers: Sequence[Layer]) -> RunConfig:
         config = combine(layers)
+        config.data.apply_share()
         config.base_calls = self.base_calls
         config.job.name = config.job.name or Path(self.file).stem
         config.islands = [deepcopy(island.table) for island in self.islands]
@@ -412,6 +424,26 @@ class _Loader:
         sources = [layer.values[_SOURCES] for layer in self.layers(island) if _SOURCES in layer.values]
         return sorted(source.path for source in sources[-1]) if sources else []
 
+    def unread_sources(self) -> Iterator[Finding]:
+        """Yield a finding for each source under [data] that no island reads, or none with its written weight."""
+        if not self.islands or not all(_SOURCES in island.layer.values for island in self.islands):
+            return
+        read = [source for island in self.islands for source in island.layer.values[_SOURCES]]
+        remedy = "remove data.sources from the [[islands]] tables, which need only data.share, or else remove this table"
+        for i, source in enumerate(self.written.values.get(_SOURCES, [])):
+            key = f"{_SOURCES}[{i}]"
+            weights = [
+                one.weight for one in read if os.path.normpath(one.path) == os.path.normpath(source.path)
+            ]
+            is_weighted = isinstance(self.written.where.get(f"{key}.weight"), int)  # a line of the file
+            if source.weight and not weights:
+                yield Finding(
+                    f"{key}: no island reads {source.path}, because each lists its own sources", remedy
+                )
+            elif weights and is_weighted and source.weight not in weights:
+                message = f"{key}.weight: no island gives {source.path} this weight, because each lists its own sources"
+                yield Finding(message, remedy)
+
     def start_from_base(self) -> None:
         """Fill the lowest layer, and refuse a base or a model that TorchTitan does not have."""
         layers = (self.written, self.command)
@@ -506,6 +538,14 @@ class _Loader:
                 yield self.named(key, where, island), where, message
         if not self.read:
             return
+        for i, source in enumerate(combine(layers).data.sources):
+            if source.divided and source.share:  # `config` has data.share in its place
+                key = f"{_SOURCES}[{i}].share"
+                yield (
+                    key,
+                    place(key, layers[1:]),
+                    "excludes divided, which uses data.share; remove one of the two",
+                )
         for involved, message in broken_relations(config, island.world() if island else None):
             if not bad.intersection(involved):
                 places = (

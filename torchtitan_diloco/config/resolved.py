@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
-from dataclasses import dataclass, field, fields, is_dataclass
+from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import reduce
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,7 @@ from torchtitan_diloco.config.schema.fields import get, keys, kinds
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULTS, ConfigError
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.registry import is_option
 from torchtitan_diloco.outer.spec import Identity
 
@@ -59,6 +59,8 @@ class Resolved:
     """The command line's words."""
     text: str = field(default="", repr=False)
     """The file's content. With ``overrides``, it can be loaded again."""
+    unread_sources: tuple[Finding, ...] = ()
+    """What [data] says in vain, because all [[islands]] tables replace its sources. `config` no longer shows that."""
 
     @property
     def written(self) -> frozenset[str]:
@@ -99,6 +101,7 @@ def to_toml(config: RunConfig) -> str:
     island.id is left out: the command line selects the island.
     """
     config = deepcopy(config)
+    config.data.sources = [replace(one, share="") if one.divided else one for one in config.data.sources]
     escape_paths(config)
     document = _plain(config)
     drop_unwritable(document, config)

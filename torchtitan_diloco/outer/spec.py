@@ -3,6 +3,7 @@
 ``amendments.differing_values`` makes the comparison. A key that does not apply to a run is absent.
 """
 
+from collections import Counter
 from collections.abc import Mapping
 from statistics import median
 from typing import Any, TypedDict
@@ -12,6 +13,8 @@ from torchtitan_diloco.outer.samples import assignment
 
 MANIFEST = "data.manifest"
 """The digests of the sources."""
+CORPUS_FACTS = "data.corpora"
+"""The `CorpusFacts` by digest. They are not compared, and only explain a difference of the digests."""
 FINGERPRINT = "model.fingerprint"
 """A digest of the names and shapes of the exchanged tensors, and of their places in the fragments."""
 FROZEN = "model.frozen_checksum"
@@ -32,7 +35,6 @@ MODEL_OUTPUTS = "model.outputs"
 """The ``ModelOutputs`` of a model of the user's, whose code may differ between islands."""
 
 _HINTS = {
-    MANIFEST: "list the same [[data.sources]] on all islands",
     FINGERPRINT: "the model's parameters or its fragments differ",
     FROZEN: "start all islands from the same weights, or set island.exchange_frozen on all",
     HASH_ROUTING: "give all islands the same checkpoint.initial_load_path",
@@ -48,6 +50,8 @@ MIN_TOLERANCE = 0.01
 
 Identity = Mapping[str, Any]
 """What the weights mean: the resolved architecture and the tokenizer, as names with JSON values."""
+CorpusFacts = Mapping[str, Any]
+"""A source's "path", and what decides its digest, by the names that the user knows."""
 
 
 def identity_settings(identity: Identity) -> dict[str, Identity]:
@@ -106,10 +110,42 @@ def describe_differences(values: Mapping[str, tuple[Any, Any]], there: str = "th
 def _describe(key: str, mine: Any, theirs: Any, there: str) -> str:
     if key == assignment.FIRST_SEQUENCE:
         return assignment.describe_same_data(mine, theirs)
+    if key == MANIFEST:
+        return _describe_other_corpora(mine, theirs, there)
     if key == MODEL_OUTPUTS:
         return _describe_other_function(mine, theirs, there)
     hint = f" ({_HINTS[key]})" if key in _HINTS else ""
     return f"{key}: {mine!r} here, {theirs!r} {there}{hint}"
+
+
+def unmatched_corpora(settings: Mapping[str, Any], other: Mapping[str, Any]) -> list[CorpusFacts]:
+    """Return the facts of the sources that the ``other`` side lacks. A run from before 1.0 has only their digests."""
+    facts = settings.get(CORPUS_FACTS) or {}
+    unmatched = Counter(settings.get(MANIFEST) or ()) - Counter(other.get(MANIFEST) or ())
+    return [facts.get(digest) or {"path": f"the corpus {digest[:12]}"} for digest in unmatched.elements()]
+
+
+def _describe_other_corpora(mine: list[CorpusFacts], theirs: list[CorpusFacts], there: str) -> str:
+    by_path = {facts["path"]: facts for facts in theirs}
+    if len(mine) == len(theirs) == 1:  # the sites may use different paths
+        by_path = {mine[0]["path"]: theirs[0]}
+    clauses = []
+    for facts in mine:
+        if other := by_path.pop(facts["path"], None):
+            clauses.append(f"{facts['path']} differs ({_describe_other_facts(facts, other, there)})")
+        else:
+            clauses.append(f"{facts['path']} is a source only here")
+    clauses += [f"{path} is a source only {there}" for path in by_path]
+    remedy = "list the same [[data.sources]] on all islands, and prepare them from the same files with the same options"
+    return f"{MANIFEST}: {', and '.join(clauses)}; {remedy}"
+
+
+def _describe_other_facts(mine: CorpusFacts, theirs: CorpusFacts, there: str) -> str:
+    names = [name for name in mine if name != "path" and theirs.get(name, mine[name]) != mine[name]]
+    return (
+        ", ".join(f"{name}: {mine[name]} here and {theirs[name]} {there}" for name in names)
+        or "in its tokens"
+    )
 
 
 def _describe_other_function(mine: ModelOutputs, theirs: ModelOutputs, there: str) -> str:

@@ -15,7 +15,14 @@ from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.job import GAP, Job
-from torchtitan_diloco.slurm.queue import by_island, jobs_near, note_clusters, other_folders
+from torchtitan_diloco.slurm.queue import (
+    NEVER_SATISFIED,
+    by_island,
+    jobs_near,
+    note_clusters,
+    other_folders,
+    preparation_jobs,
+)
 from torchtitan_diloco.slurm.queued_scripts import (
     COMMAND_LINE,
     DRAIN_REASON,
@@ -72,6 +79,9 @@ class Chain:
 
     Args:
         say, warn: Receive each line for the user.
+
+    Attributes:
+        after: The dependencies on the jobs that prepare the island's data. `follow_preparation` sets them.
     """
 
     def __init__(
@@ -79,6 +89,7 @@ class Chain:
     ) -> None:
         self.folder = island_folder(job.config)
         self.title = f"island {job.config.island.id} of {job.config.job.name}"
+        self.after: list[str] = []
         self._job = job
         self._script = script
         self._say = say
@@ -135,9 +146,34 @@ class Chain:
                 f"continue that one, run `slurm cancel` here, and submit in {file.absolute().parent}"
             )
 
+    def follow_preparation(self) -> list[Queued]:
+        """Make the pending and the new jobs wait for the jobs that prepare the data now, and return those."""
+        preparing = preparation_jobs(self._run, self._job.config.island.id, self._cluster)
+        self.after = [f"afterok:{job.number}" for job in preparing]
+        if preparing:
+            self._say(f"{self.title} waits for {_named(preparing)}, which prepares its data")
+        return preparing
+
+    def _renew_dependencies(self, jobs: Sequence[Queued]) -> None:
+        """Replace a dependency on an earlier preparation, which may have failed."""
+        for job in jobs:
+            is_outdated = job.state == "PENDING" and (self.after or job.why == NEVER_SATISFIED)
+            if is_outdated and not client.update(job, f"Dependency={self._awaited()}"):
+                self._warn(
+                    f"Slurm keeps the dependency of job {job.number}; run `slurm cancel`, and submit again"
+                )
+
+    def _dependency(self, *, follows_others: bool = False) -> list[str]:
+        """Return the option that replaces the script's own dependency, if that is not enough."""
+        return [f"--dependency={self._awaited()}"] if self.after or follows_others else []
+
+    def _awaited(self) -> str:
+        return ",".join([*self.after, "singleton"])
+
     def keep(self, jobs: Sequence[Queued]) -> None:
         """Leave the queue as it is, and warn if the edits of the file will not reach it."""
         self._prepare_folder(jobs, stale=())
+        self._renew_dependencies(jobs)
         self._say(f"{self.title} has jobs already ({_numbers(jobs)}); nothing was submitted")
         if (old := next_script(self._logs, jobs[-1])) and (changed := changes(old, self._script)):
             self._warn(
@@ -157,6 +193,7 @@ class Chain:
             stale += [IslandPaths.starts, IslandPaths.python_failures]
         self._prepare_folder(jobs, stale)
         outdated = self._update(jobs)
+        self._renew_dependencies(jobs)
         if outdated and uncertainty:
             raise self._unknown_outcome(uncertainty)
         missing = max(0, wanted - len(jobs))
@@ -226,7 +263,9 @@ class Chain:
 
     def _submit_again(self, cancelled: Queued, script: str) -> None:
         try:
-            self._say(f"job {client.submit(script)} takes the place of job {cancelled.number}")
+            self._say(
+                f"job {client.submit(script, *self._dependency())} takes the place of job {cancelled.number}"
+            )
         except UserError as error:
             self._warn(f"no job takes the place of job {cancelled.number}, so the chain is shorter: {error}")
 
@@ -342,7 +381,7 @@ class Chain:
         try:
             numbers.append(self._replace(outdated))
             while len(numbers) < count:
-                numbers.append(client.submit(self._script))
+                numbers.append(client.submit(self._script, *self._dependency()))
         except UserError as refused:
             if is_needed and not numbers:
                 raise
@@ -359,7 +398,7 @@ class Chain:
     def _replace(self, outdated: Sequence[Queued]) -> int:
         """Submit one job, and only then cancel the ``outdated`` ones, so that a refused edit leaves the chain intact."""
         # A job that requeues itself has no dependency of its own, but must not run beside a drained one.
-        after = ["--dependency=singleton"] if self._job.wanted.requeue and self._all_jobs() else []
+        after = self._dependency(follows_others=self._job.wanted.requeue and bool(self._all_jobs()))
         try:
             first = client.submit_visible(self._script, *after)
         except client.Refused as refused:

@@ -17,6 +17,8 @@ from torchtitan_diloco.util.units import slurm_seconds
 
 GAP = "-gap"
 """The gap job's name is that of its chain with this suffix. The job script knows it too."""
+PREPARE = "-prepare"
+"""Likewise for the job that prepares the island's data."""
 
 
 @dataclass(frozen=True, slots=True)

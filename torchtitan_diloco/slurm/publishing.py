@@ -57,7 +57,7 @@ def choose_publish_options(job: Job, logs: Path, warn: Callable[[str], None]) ->
     candidates = [list(each) for each in dict.fromkeys(_candidates(job))]
     # The job's own time grows with the commands that are left, up to the training job's.
     longest = f"--time={job.time}" if job.time else _one_command(job)
-    common = ["--nodes=1", "--ntasks=1", longest, *_only(_INHERITED, job)]
+    common = ["--nodes=1", "--ntasks=1", longest, *inherited_options(job)]
     trials = [[*common, *each] for each in candidates]
     if (stored := _stored_choice(logs)) and stored.trials == trials:
         return
@@ -118,14 +118,24 @@ def _words(directive: str) -> list[str]:
 def _candidates(job: Job) -> Iterator[tuple[str, ...]]:
     """Yield the options to try, the most modest first."""
     given = job.wanted.publish_directives
+    for beginning in small_job_places(job, given):
+        yield *beginning, *given
+        yield *beginning, _one_command(job), *given
+
+
+def inherited_options(job: Job) -> list[str]:
+    """Return the training job's account and cluster."""
+    return _only(_INHERITED, job)
+
+
+def small_job_places(job: Job, given: Sequence[str]) -> list[list[str]]:
+    """Return the options to try before the ``given`` ones for a job of one task, the most modest first."""
     # The training job's queue may be for large jobs only.
     default = replace(job.config.slurm, partition="", qos="", directives=[])
     default_job = replace(job, config=replace(job.config, slurm=default))
     places = [_only(PLACE, job), _only(PLACE, default_job)]
     with_gpus = [[*place, *_only(_OF_A_NODE, job)] for place in places]
-    for beginning in [[], *places] if _names_place(given) else [*places, *with_gpus]:
-        yield *beginning, *given
-        yield *beginning, _one_command(job), *given
+    return [[], *places] if _names_place(given) else [*places, *with_gpus]
 
 
 def _one_command(job: Job) -> str:
@@ -137,22 +147,32 @@ def _only(beginnings: tuple[str, ...], job: Job) -> list[str]:
 
 
 def _refusal(options: Sequence[str]) -> str:
-    """Return why a job with these options cannot start, or "". Raises UserError if Slurm cannot tell now."""
-    refusal = ""
-    # The job script's `hand_over` does the same.
+    """Like `refusal_of`, with the memory that the job script's `hand_over` would ask for."""
     has_memory = any(option.startswith("--mem") for option in options)
-    for memory in [[]] if has_memory else [["--mem=16G"], []]:
+    if not has_memory:
         try:
-            why = chain.reason_to_wait("\n".join(f"#SBATCH {option}" for option in (*memory, *options)))
+            return _queued_refusal(["--mem=16G", *options])
         except client.Refused as refused:
-            refusal = str(refused)
-            if chain.SUBMIT_LIMIT.search(refusal):
+            if chain.SUBMIT_LIMIT.search(str(refused)):
                 raise
-            continue
-        if why in chain.UNDECIDED:
-            raise UserError(why)
-        return why if chain.NEVER_STARTS.fullmatch(why) else ""
-    return refusal
+    return refusal_of(options)
+
+
+def refusal_of(options: Sequence[str]) -> str:
+    """Return why a job with these options cannot start, or "". Raises UserError if Slurm cannot tell now."""
+    try:
+        return _queued_refusal(options)
+    except client.Refused as refused:
+        if chain.SUBMIT_LIMIT.search(str(refused)):
+            raise
+        return str(refused)
+
+
+def _queued_refusal(options: Sequence[str]) -> str:
+    why = chain.reason_to_wait("\n".join(f"#SBATCH {option}" for option in options))
+    if why in chain.UNDECIDED:
+        raise UserError(why)
+    return why if chain.NEVER_STARTS.fullmatch(why) else ""
 
 
 def _store(logs: Path, choice: Choice) -> None:

@@ -14,7 +14,7 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
-from torchtitan_diloco.slurm.job import GAP, Job, job_name
+from torchtitan_diloco.slurm.job import GAP, PREPARE, Job, job_name
 from torchtitan_diloco.slurm.queued_scripts import joins_same_run, read_text, spares_successors
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
 
@@ -22,6 +22,8 @@ _NAME = re.compile(r"(?P<run>.*)-[0-9a-f]{6}-island-(?P<island>\d+)")
 _FILE = re.compile(r"^# Island \d+ of .*?, from (.*)\. By hand:$", re.MULTILINE)
 _FOLDER = re.compile(r"^folder=(.+)", re.MULTILINE)
 
+NEVER_SATISFIED = "DependencyNeverSatisfied"
+"""The reason of a job that has waited for a failed preparation."""
 POLL_S = 5
 MOST_POLLS = 18
 """Reads of the queue while jobs stop. They take a minute and a half, because some sites answer squeue from a cache."""
@@ -67,6 +69,13 @@ def by_island(run: Path, jobs: Iterable[Queued]) -> dict[int, list[Queued]]:
         if job.name.startswith(prefix) and island.isdecimal():
             found.setdefault(int(island), []).append(job)
     return found
+
+
+def preparation_jobs(run: Path, island: int, cluster: str = "") -> list[Queued]:
+    """Return the island's job of `data prepare --submit`, or the tasks of its array. Raises as `jobs_near` does."""
+    name = job_name(run, island) + PREPARE
+    # A completing job may have been replaced, and no chain must wait for its success.
+    return [job for job in jobs_near(run, island, cluster) if job.name == name and job.state != "COMPLETING"]
 
 
 def other_folders(run: Path, file: Path, island: int | None, script: str = "") -> list[Path]:
@@ -142,12 +151,17 @@ def stop_island(
 
 
 def match_gap_job(
-    job: Job, script: str, logs: Path, say: Callable[[str], None], warn: Callable[[str], None]
+    job: Job,
+    script: str,
+    logs: Path,
+    say: Callable[[str], None],
+    warn: Callable[[str], None],
+    after: Sequence[str] = (),
 ) -> None:
     """Give the chain of ``job`` one gap job with ``script``, or none if that is empty. Raises UserError.
 
     That job trains the island in gaps of the schedule while the chain waits, and ``slurm/island.sbatch`` keeps the two
-    apart. It has no place in the queue to lose, so an edit replaces it.
+    apart. It has no place in the queue to lose, so an edit replaces it. ``after`` has further dependencies.
     """
     near = jobs_near(run_folder(job.config), job.config.island.id)
     gap_jobs = [each for each in near if each.name == job.name + GAP]
@@ -155,7 +169,9 @@ def match_gap_job(
     for each in gap_jobs:
         if spares_successors(logs, each):
             continue
-        if script and client.script_of(each) == script and not is_queued and each.state != "COMPLETING":
+        is_stale = each.state == "PENDING" and (bool(after) or each.why == NEVER_SATISFIED)
+        can_stay = each.state != "COMPLETING" and not (is_queued or is_stale)
+        if script and can_stay and client.script_of(each) == script:
             is_queued = True
         else:
             _retire(each, logs, warn)
@@ -163,6 +179,7 @@ def match_gap_job(
         return
     # Each would otherwise start only to find the other job, and leave.
     waits = [f"afterany:{each.number}" for each in near if each.name == job.name and each.is_running]
+    waits += after
     if gap_jobs:
         waits.append("singleton")
     dependency = [f"--dependency={','.join(waits)}"] if waits else []

@@ -18,8 +18,8 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.config.validation.timeouts import stuck_limit_s
-from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.reading.checks import unverified_corpora
+from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.store.folder import DumpPaths, StepPaths, step_folders, step_of
 
@@ -93,10 +93,9 @@ def start_up_limit_s(config: RunConfig) -> int:
     There is none for a job that has to prepare or verify a corpus, which can take hours.
     """
     stuck_s = stuck_limit_s(config.island.stuck_after_s, config.comm.train_timeout_seconds)
-    prepared = (os.path.join(source.path, FILE_NAME) for source in config.data.sources if source.prepare_from)
     if not 0 < stuck_s < math.inf:
         return 0
-    if not all(map(os.path.exists, prepared)) or any(unverified_corpora(config)):
+    if any(map(is_unprepared, config.data.sources)) or any(unverified_corpora(config)):
         return 0
     return math.ceil(max(START_UP_FACTOR * stuck_s, 2 * config.comm.init_timeout_seconds))
 

@@ -119,21 +119,14 @@ def script_of(
     Raises:
         UserError: As `head` does.
     """
-    # The job's environment may differ, and the job name and logs depend on this folder.
-    if DUMP_FOLDER in expanded:
-        overrides = [*overrides, f"--{DUMP_FOLDER}={as_written(job.config.job.dump_folder)}"]
     folder = str(island_folder(job.config))
-    text = file.read_text(encoding="utf-8-sig")
-    end = _unused(text)
     comments = [
         f"# Island {job.config.island.id} of {job.config.job.name} on {job.profile.name}, from {file}. By hand:",
         f"# mkdir -p {shlex.quote(f'{folder}/logs')} && sbatch THIS_FILE",
         *(f"#SBATCH {option}" for option in directives(job)),
     ]
     settings = [
-        f"island={job.config.island.id}",
-        f"folder={shlex.quote(folder)}",
-        f"settings=({shlex.join(['--job.name', job.config.job.name, *overrides])})",
+        *_island_lines(job, overrides, expanded),
         f"ranks={job.ranks}",
         f"tries={job.wanted.tries}",
         f"requeue={'yes' if job.requeues else ''}",
@@ -144,8 +137,47 @@ def script_of(
         *TAKE_NEWER,
         *([] if any(option.startswith("--output=") for option in job.wanted.directives) else LOG),
     ]
+    lines = [*head(job, comments, settings, _run_mounts(job, written_paths or {})), *_file_lines(file)]
+    return "\n".join(lines) + "\n" + common()
+
+
+def preparation_script(
+    job: Job,
+    file: Path,
+    overrides: Sequence[str],
+    expanded: Collection[str],
+    written_paths: Mapping[str, str],
+    options: Sequence[str],
+) -> str:
+    """Render a job with these sbatch ``options`` that runs `data prepare`. See `script_of` for the other arguments."""
+    comments = [f"#SBATCH {option}" for option in options]
     lines = [
-        *head(job, comments, settings, _run_mounts(job, written_paths or {})),
+        *head(job, comments, _island_lines(job, overrides, expanded), _run_mounts(job, written_paths)),
+        *_file_lines(file),
+        '[ -z "${undefined:-}" ] || exit 2',
+        shell_function("exec_step"),
+        shell_function("exec_python"),
+        'exec_python -m torchtitan_diloco data prepare "$config" --island "$island" "${settings[@]}"',
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _island_lines(job: Job, overrides: Sequence[str], expanded: Collection[str]) -> list[str]:
+    # The job's environment may differ, and the job name and logs depend on this folder.
+    if DUMP_FOLDER in expanded:
+        overrides = [*overrides, f"--{DUMP_FOLDER}={as_written(job.config.job.dump_folder)}"]
+    return [
+        f"island={job.config.island.id}",
+        f"folder={shlex.quote(str(island_folder(job.config)))}",
+        f"settings=({shlex.join(['--job.name', job.config.job.name, *overrides])})",
+    ]
+
+
+def _file_lines(file: Path) -> list[str]:
+    """Return the lines with which a job writes its own copy of the run's file, and sets ``config`` to it."""
+    text = file.read_text(encoding="utf-8-sig")
+    end = _unused(text)
+    return [
         "",
         "config=$folder/logs/$SLURM_JOB_ID.toml",
         '(umask 077; : >>"$config") 2>/dev/null # slurm.setup can hold secrets',
@@ -154,7 +186,6 @@ def script_of(
         end,
         "",
     ]
-    return "\n".join(lines) + "\n" + common()
 
 
 def _backfill(job: Job) -> Iterator[str]:

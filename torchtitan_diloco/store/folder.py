@@ -176,6 +176,8 @@ class IslandPaths(_Folder):
     # Slurm
     chain = Entry("chain.json")
     """The jobs after the latest `slurm submit`, `drain` or `cancel`."""
+    preparing = Entry("preparing")
+    """Exists from `data prepare --submit` until a preparation has succeeded."""
     starts = Entry("starts")
     """The checkpoint at which each job has begun."""
     clusters = Entry("clusters")
@@ -218,6 +220,8 @@ class JobFile(StrEnum):
 class LogPaths(_Folder):
     """An island's ``logs``. A Slurm job's files begin with its number."""
 
+    preparation = Entry("prepare.log")
+    """The output of the job of `data prepare --submit`."""
     publish_options = Entry("publish-options.json")
     """The options with which this cluster accepts a job that publishes milestones."""
 

@@ -392,7 +392,7 @@ def test_islands_whose_settings_differ_refuse_naming_the_keys(lighthouse: Lighth
     def join(gateway: Gateway, manifest: str) -> None:
         try:
             with pytest.raises(UserError) as caught:
-                gateway.join(2, {"data.manifest": manifest, "agreed": 1})
+                gateway.join(2, {"data.manifest": [manifest], "agreed": 1})
             errors.append(str(caught.value))
         finally:
             gateway.transport.leave("refused")

@@ -1,12 +1,13 @@
 """``init --sites`` writes a file that the later commands accept without a warning."""
 
 import json
+import os
 import re
 import shutil
-import subprocess
 import tomllib
 from itertools import combinations_with_replacement
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -19,7 +20,7 @@ from torchtitan_diloco.config.schema.fields import items
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 from torchtitan_diloco.slurm.sites.profiles import site_names
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.init.cluster import contents
+from torchtitan_diloco.workflows.init.cluster import contents, sources
 from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 
 WAN = "--wan 1Gbit,25ms"
@@ -53,12 +54,11 @@ def written_run(file="run.toml"):
     return tomllib.loads(Path(file).read_text())
 
 
-def data_paths(printed):
-    """Return the text and the tokenizer that `data prepare` gets from the shell of a site."""
-    arguments = re.search(r"data prepare (.*)", printed)[1]
-    script = f"HOME=/home/site SCRATCH='/scratch/a b'; printf '%s\\n' {arguments}"
-    words = subprocess.check_output(["bash", "-c", script], text=True).splitlines()
-    return words[1], words[3]
+def data_paths(file="run.toml"):
+    """Return the text and the tokenizer that a site finds in the file."""
+    with mock.patch.dict(os.environ, HOME="/home/site", SCRATCH="/scratch/a b"):
+        config = load_config(file).config
+    return config.data.sources[0].prepare_from, config.model.hf_assets_path
 
 
 @pytest.mark.parametrize("model", ["", " --model llama3:8B"], ids=["150M", "8B"])
@@ -69,7 +69,10 @@ def test_no_pair_of_sites_gets_a_warning(first, second, model, command):
     if (first, second) != ("cloud", "cloud"):
         printed += command("hub init run.toml")
         files = [f"sites/island-{i}/run.toml" for i in range(2)]
-        assert "#  torchtitan-diloco data prepare" in Path("sites/island-1/commands.txt").read_text()
+        assert (
+            "--island 1 --submit &&\ntorchtitan-diloco slurm submit"
+            in Path("sites/island-1/commands.txt").read_text()
+        )
     for island, file in enumerate(files):
         printed += command(f"slurm submit {file} --island {island} --dry-run")
     remarks = re.findall(r"^(?:warning|note):.*", printed, flags=re.MULTILINE)
@@ -99,7 +102,7 @@ def test_a_large_run_on_two_sites_has_at_most_30_keys(command):
 
 def test_the_small_recipe_is_what_init_writes_for_its_sites(command):
     users = "--host hub.example.org --accounts myproject EUHPC_X00_000 -o llama3_150m.toml"
-    assert "fineweb-edu" in command(f"init --sites snellius leonardo {WAN} {users}")
+    command(f"init --sites snellius leonardo {WAN} {users}")
     written, recipe = (
         dict(items(load_config(folder / "llama3_150m.toml").config)) for folder in (Path(), RECIPES)
     )
@@ -114,18 +117,17 @@ def test_with_a_lighthouse_each_site_is_told_its_files_and_its_own_command(comma
     printed = " ".join(command(f"init --sites alpha beta {WAN}").split())
     for island, name in enumerate(("alpha", "beta")):
         files = f"Only at {name}, which is island {island}, with run.toml, run.token, sites/alpha.toml, sites/beta.toml:"
-        assert f"{files} torchtitan-diloco slurm submit run.toml --island {island} " in printed
+        prepare = f"torchtitan-diloco data prepare run.toml --island {island} --submit &&"
+        assert f"{files} {prepare} torchtitan-diloco slurm submit run.toml --island {island} " in printed
 
 
 def test_a_slower_link_gets_a_longer_interval_and_text_stays_text(command):
-    printed = command(
-        'init --sites lumi lumi --wan 50Mbit,25ms --nodes 1 3 --tokens 5B --text $(a)" --host [::1]:8443'
-    )
+    command('init --sites lumi lumi --wan 50Mbit,25ms --nodes 1 3 --tokens 5B --text $(a)" --host [::1]:8443')
     run = tomllib.loads(Path("run.toml").read_text())
     assert run["semi_sync"]["sync_every"] > 20 and run["training"]["tokens"] == 5e9
     assert [each["training"]["global_batch_size"] for each in run["islands"]] == [128, 120]
     assert run["transport"]["urls"] == ["https://[::1]:8443"]
-    assert data_paths(printed)[0] == '$(a)"'
+    assert data_paths()[0] == '$(a)"'
 
 
 TWO = f"--sites lumi snellius {WAN}"
@@ -149,13 +151,22 @@ def write_model(folder):
         (r"/data/\$5", "/data/$5"),
     ],
 )
-def test_a_path_means_what_it_means_at_the_site(given, at_the_site):
-    inputs = Inputs(text=given, tokenizer=given)
-    draft = Draft("", Path("run.toml"))
+def test_a_path_means_what_it_means_at_the_site(given, at_the_site, tmp_path):
+    inputs = Inputs(text=[given], tokenizer=given)
+    draft = Draft("", tmp_path / "run.toml")
     contents.choose_model(draft, Draft("model.flavor = '1B'", Path()), inputs)
-    draft.put("data.sources", [{"path": "corpus"}])
-    draft.put("training.seq_len", 8)
-    assert data_paths(contents.corpus_commands(draft, inputs)[-1]) == (at_the_site, at_the_site)
+    sources.add_sources(draft, inputs)
+    draft.write()
+    assert data_paths(draft.output) == (at_the_site, at_the_site)
+
+
+@pytest.mark.ci
+def test_a_config_trains_from_scratch_with_the_tokenizer_beside_it(command):
+    write_model("base")
+    command(f"init {TWO} --hf-config base/config.json --text ~/web")
+    config = load_config("run.toml").config
+    assert (config.model.dim, config.model.vocab_size) == (4096, 128256)
+    assert Path(config.model.hf_assets_path) == Path("base") and not config.checkpoint.initial_load_path
 
 
 @pytest.mark.ci
@@ -164,8 +175,7 @@ def test_a_model_may_exist_only_at_the_sites(command, monkeypatch):
     command(f"init {TWO} --model $SCRATCH/base --hf-config scratch/base/config.json --text ~/web")
     assert written_run()["optimizer"]["lr"] == 1e-4
     command("hub init run.toml")
-    commands = Path("sites/island-1/commands.txt").read_text()
-    assert data_paths(commands) == ("/home/site/web", "/scratch/a b/base")
+    assert data_paths("sites/island-1/run.toml") == ("/home/site/web", "/scratch/a b/base")
     monkeypatch.setenv("SCRATCH", "/scratch")
     config = load_config("sites/island-1/run.toml").config
     assert config.checkpoint.initial_load_path == config.model.hf_assets_path == "/scratch/base"
@@ -178,6 +188,7 @@ def test_a_tokenizer_that_is_also_here_keeps_its_variable_and_gives_its_size(com
     command(f"init {TWO} --tokenizer $SCRATCH/base/tokenizer.json")
     model = written_run()["model"]
     assert (model["hf_assets_path"], model["vocab_size"]) == ("$SCRATCH/base", 2048)
+    assert "hf_assets_repo" not in model
 
 
 @pytest.mark.ci
@@ -259,7 +270,13 @@ def test_each_site_may_have_its_own_link_and_step_time(command):
         (f"{TWO} --model $SCRATCH/base", "add --hf-config"),
         (f"{TWO} --model /scratch/base --hf-config absent.json", "--hf-config: absent.json cannot be read"),
         (f"{TWO} --model owner/name --hf-config config.json", "./ before a relative path"),
-        ("--text a.txt --hf-config config.json", "give --sites too"),
+        ("--text a.txt --hf-config config.json --model base", "leave out one of the two"),
+        (f"{TWO} --text a --text b --weights 3", "each of the 2 --text"),
+        (f"{TWO} --text a --text b --weights 3,nan", "each of the 2 --text"),
+        (f"{TWO} --text a --text-key x --text-key y", "got 2 keys"),
+        (f"{TWO} --text a --text a", "given twice"),
+        (f"{TWO} --text hf://web", "hf://datasets/OWNER/NAME"),
+        (f"{TWO} --text a.jsonl --shares", "leave out --shares"),
         (f"{TWO} --tokens many", "--tokens"),
         (f"{TWO} --tokens 1000", "before its first sync"),
         (f"{TWO} --host https://a", "--host"),

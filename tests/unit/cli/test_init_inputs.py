@@ -29,7 +29,7 @@ with gzip.open(resolve("bundled:kjv"), "rt") as bible:
     ENGLISH = bible.read(4000)
 KOREAN = "".join(f"{day}일에 강물이 불어났고, 우리는 그것을 기록했다.\n" for day in range(70))
 PYTHON = Path(hf_config.__file__).read_text()[:4000]
-SMALL_RECIPES = [name for name, text in recipes().items() if "prepare_from" in text]
+SMALL_RECIPES = [name for name, text in recipes().items() if 'prepare_from = "bundled:' in text]
 
 
 @pytest.fixture(autouse=True)
@@ -55,6 +55,28 @@ def corpus(*overrides: str):
 
 def warnings(*overrides: str) -> list[str]:
     return [one for one in findings.check(load_config("run.toml", overrides)) if one.severity != "note"]
+
+
+def test_several_texts_become_a_mixture_with_their_weights():
+    Path("code").mkdir()
+    Path("code/notes.py").write_text(PYTHON)
+    config = init("--text", "notes.txt", "--text", "code/notes.py", "--weights", "3,1")
+    assert [(one.prepare_from, one.weight) for one in config.data.sources] == [
+        ("notes.txt", 3),
+        ("code/notes.py", 1),
+    ]
+    assert len({corpus.digest for corpus in open_sources(config).values()}) == 2
+    assert warnings() == []
+
+
+@pytest.mark.parametrize("has_tokenizer", [True, False])
+def test_a_hugging_face_config_trains_from_scratch(has_tokenizer):
+    if not has_tokenizer:
+        Path("base/tokenizer.json").unlink()
+    config = init("--text", "notes.txt", "--hf-config", "base/config.json")
+    assert (config.model.dim, config.model.n_layers, config.checkpoint.initial_load_path) == (600, 4, None)
+    assert (Path(config.model.hf_assets_path) == Path("base")) == has_tokenizer
+    assert corpus().vocab_size <= config.model.vocab_size
 
 
 @pytest.mark.parametrize("text", [ENGLISH, KOREAN, PYTHON], ids=["English", "Korean", "Python"])

@@ -32,7 +32,12 @@ RELEASE = RELEASES[-1]
 API = recorded(RELEASE, "api")
 REMOVED_COMMANDS = {"syncer"}
 """The changelog gives the upgrade step for each."""
-CHANGED_DEFAULTS = {("data", "prepare", "--format"), ("run", "", "--drain-limit")}
+CHANGED_DEFAULTS = {
+    ("data", "prepare", "--format"),
+    ("run", "", "--drain-limit"),
+    ("init", "", "--text"),
+    ("init", "", "--text-key"),
+}
 """Changed on purpose in 1.0. The changelog names each."""
 UNDOCUMENTED = {
     "anew",

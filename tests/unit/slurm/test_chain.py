@@ -139,6 +139,33 @@ def edit(old, new):
     Path("run.toml").write_text(Path("run.toml").read_text().replace(old, new))
 
 
+def test_the_chain_waits_for_the_preparation_and_stays_back_after_a_failure(slurm, capsys):
+    def prepare(*options):
+        assert dispatch(["data", "prepare", "run.toml", "--site=bare", "--island=0", *options]) == 0
+        return "".join(capsys.readouterr())
+
+    Path("notes.txt").write_text("In the beginning was the word. " * 2000)
+    edit(
+        "slurm.nodes",
+        'training.seq_len = 16\ndata.sources = [{ path = "notes", prepare_from = "notes.txt" }]\nslurm.nodes',
+    )
+    assert "job 4 prepares" in prepare("--submit") and "already" in prepare("--submit")
+    slurm.submit("--chain", "4", *BACKFILL)
+    assert slurm.updates[-3:] == [f"JobId={job} Dependency=afterok:4,singleton" for job in (1, 2, 3)]
+    assert "--dependency=afterok:4,singleton" in slurm.jobs[5].options
+    assert "--dependency=afterok:4" in slurm.jobs[6].options  # the gap job
+
+    del slurm.jobs[4]
+    (FOLDER / "logs/prepare.log").write_text("error: the disk is full\n")
+    slurm.jobs[1].why = "DependencyNeverSatisfied"
+    assert "the disk is full" in slurm.submit(code=2)
+    assert dispatch(["slurm", "status", "run.toml"]) == 0 and "the disk is full" in capsys.readouterr().out
+
+    assert "notes is ready" in prepare() and "notes is ready" in prepare("--submit")
+    slurm.submit()
+    assert "JobId=1 Dependency=singleton" in slurm.updates
+
+
 def test_a_repeated_command_only_fills_up_the_chain(slurm):
     assert "has jobs already (1, 2, 3); nothing was submitted" in slurm.submit()
     del slurm.jobs[1]

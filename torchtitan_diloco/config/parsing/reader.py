@@ -413,6 +413,7 @@ def for_island(config: RunConfig, number: int) -> RunConfig:
         own.island.name = table.name or own.island.name
         for key, value in table.settings.items():
             put(own, OWN_KEY.get(key, key), deepcopy(value))
+    own.data.apply_share()
     return own
 
 

@@ -1,7 +1,7 @@
 """The TOML sections that TorchTitan does not have: data, island(s), lighthouse, transport, semi_sync, hub, walltime,
 slurm."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, Literal
 
 from torchtitan_diloco.config.schema.ranges import (
@@ -71,8 +71,8 @@ class DataSource:
     """Share of the samples, relative to the other sources; 0 disables the source. If no source has a weight above 0, the
     default is "tokens": the source's size, divided by the mean size of such sources."""
     prepare_from: str = ""
-    """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
-    `path` must exist."""
+    """The input from which `data prepare FILE`, or else the first job, makes `path`: a file, a folder, a pattern,
+    "hf://datasets/OWNER/NAME@COMMIT/FILES" or "bundled:kjv"; "" = `path` must exist."""
     text_key: Annotated[str, KEPT] = "text"
     """The JSON key or table column of `prepare_from` that holds the text."""
     format: Annotated[InputFormat | None, KEPT] = None
@@ -85,10 +85,16 @@ class DataSource:
     corpus in that way, and accepts an existing one that was prepared otherwise."""
     present: Annotated[str, SHARD_RANGES] = ""
     """Shards this island may read, for instance "0-31,40"; "" = all. A shard is deferred until an island has it. The site
-    still stores the whole corpus; see `share` for a smaller copy."""
+    still stores the whole corpus; see `divided` for a smaller copy."""
+    divided: bool = False
+    """Whether each site stores only its `data.share` of this source (docs/guides/data.md#store-a-share-at-each-site)."""
     share: Annotated[str, CORPUS_SHARE] = ""
-    """The percentiles of a divided corpus that this island's site stores, for instance "0-40"; "" = the corpus is not
-    divided (docs/guides/data.md#store-a-share-at-each-site)."""
+    """Instead of `divided`, a share for this source alone."""
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether the table describes a divided corpus. The settings of a whole run have no island's share."""
+        return self.divided or bool(self.share)
 
 
 @dataclass(kw_only=True, slots=True)
@@ -119,8 +125,15 @@ class DataConfig:
     """Share of each source that is never trained on. [validation] and `eval` measure the loss on it."""
     held_out_from: Annotated[Literal["auto", "blocks", "end"], RunWide(OF_THE_RUN)] = "blocks"
     """Where that share is: in evenly spaced "blocks", or at the source's "end". "auto" = the default."""
+    share: Annotated[str, CORPUS_SHARE] = ""
+    """The percentiles of each `divided` source that this island's site stores, for instance "0-40". Set it in the
+    [[islands]] tables."""
     sources: list[DataSource] = field(default_factory=list)
     """Corpora to train on; none = TorchTitan's own loader with training.dataset."""
+
+    def apply_share(self) -> None:
+        """Give each divided source the island's share. All readers take it from there."""
+        self.sources = [replace(one, share=self.share) if one.divided else one for one in self.sources]
 
     @property
     def paths(self) -> list[str]:
@@ -471,6 +484,9 @@ class SlurmConfig:
     publish_directives: Annotated[list[str], SBATCH_OPTIONS] = field(default_factory=list)
     """sbatch options of the small job that runs the remaining `milestones.command` at the run's end, such as a partition
     without GPUs. By default it has one task and 16 GB, with the training job's account, partition and QOS."""
+    prepare_directives: Annotated[list[str], SBATCH_OPTIONS] = field(default_factory=list)
+    """sbatch options of the job of `data prepare --submit`, such as a partition without GPUs, or `--array=0-7`. By default
+    it has up to 16 cores, with the training job's account, partition, QOS and walltime."""
     setup: Annotated[list[str], SHELL_LINES] = field(default_factory=list)
     """Shell lines that each job runs before the launch, for instance `module load ...`."""
     image: str = ""

@@ -23,7 +23,7 @@ LONGEST_S = 2_000_000
 MOST_WORKERS = 64
 
 PERCENTILES = 100
-"""The units of ``data.sources.share``."""
+"""The units of ``data.share``."""
 SHARE_FORM = 'ranges of the percentiles 0 to 99, such as "0-40" or "90-99,0-14"'
 
 # The reasons that several keys give in their markers.
@@ -180,6 +180,9 @@ SBATCH_OPTIONS = Range(
 )
 PATTERN = Range(_is_pattern, "a regular expression")
 SHARD_RANGES = Range(lambda v: not v or bool(shards(v)), 'ranges of shards such as "0-31,40", or "" for all')
+HUB_REPOSITORY = Range(
+    lambda v: bool(re.fullmatch(r"(\w[\w.-]*/[\w.-]+(@\S+)?)?", v)), "OWNER/NAME or OWNER/NAME@REVISION"
+)
 CORPUS_SHARE = Range(lambda v: not v or is_share(v), SHARE_FORM)
 
 

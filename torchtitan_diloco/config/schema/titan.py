@@ -14,6 +14,7 @@ from torchtitan_diloco.config.schema.ranges import (
     EDITION,
     FOLDER_NAME,
     FUNCTION_NAMES,
+    HUB_REPOSITORY,
     KEPT,
     NOT_EMPTY,
     OF_THE_RUN,
@@ -85,6 +86,9 @@ class ModelConfig:
     hf_assets_path: Annotated[str, NOT_EMPTY] = "bundled:bpe2048"
     """Folder with tokenizer.json (and weights, for an initial load). "bundled:bpe2048" = the shipped
     2,048-entry BPE, which fits `debugmodel`; TorchTitan 0.2.2's default pointed into its own test assets."""
+    hf_assets_repo: Annotated[str, HUB_REPOSITORY] = ""
+    """The Hugging Face model from which `data prepare FILE` fills `hf_assets_path`, with the weights if the run starts
+    from that folder; "" = none."""
     vocab_size: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Rows of the embedding and of the output layer; 0 = the flavor's own. Not in TorchTitan 0.2.2."""
     n_layers: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0

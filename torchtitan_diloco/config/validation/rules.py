@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config import hf_config, hub_files
 from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.ranges import shards
@@ -515,6 +515,7 @@ def broken_tables(config: RunConfig) -> Iterator[Broken]:
     yield from _present_beyond_the_shards(config)
     yield from _options_without_input(config)
     yield from _unusable_shares(config)
+    yield from _unusable_addresses(config)
     yield from _twice("data.sources", "path", config.data.paths, _place)
     if config.data.sources and not any(source.weight for source in config.data.sources):
         yield (
@@ -563,12 +564,34 @@ def _unusable_shares(config: RunConfig) -> Iterator[Broken]:
     for i, source in enumerate(config.data.sources):
         obstacles = {
             "excludes present, since the share selects the shards; remove that": source.present,
-            "excludes prepare_from; remove that, and run `data prepare` with --share": source.prepare_from,
             'needs data.assignment = "elastic"; set that': config.data.assignment != "elastic",
         }
         for message, applies in obstacles.items():
-            if source.share and applies:
-                yield (f"data.sources[{i}].share",), message
+            if source.has_parts and applies:
+                yield (f"data.sources[{i}].{'divided' if source.divided else 'share'}",), message
+        if source.divided and not config.data.share:
+            message = (
+                "needs data.share; give each [[islands]] table the share that `plan` proposes, or begin with"
+            )
+            yield (f"data.sources[{i}].divided", "data.share"), f'{message} share = "0-99" under [data]'
+    if config.data.share and not any(source.divided for source in config.data.sources):
+        yield ("data.share", "data.sources"), "applies to no source; set divided = true in the large ones"
+
+
+def _unusable_addresses(config: RunConfig) -> Iterator[Broken]:
+    for i, source in enumerate(config.data.sources):
+        files = hub_files.HubFiles.parse(source.prepare_from)
+        if source.prepare_from.startswith(hub_files.SCHEME) and not (files and files.is_pinned):
+            yield (
+                (f"data.sources[{i}].prepare_from",),
+                f"must have the form {hub_files.FORM}, so that all sites get the same files; copy the 40 digits of a "
+                "commit from the dataset's history, or let `init --text` find them",
+            )
+    if config.model.hf_assets_repo and config.model.hf_assets_path.startswith("bundled:"):
+        yield (
+            ("model.hf_assets_repo", "model.hf_assets_path"),
+            "needs a folder to fill; set model.hf_assets_path",
+        )
 
 
 def _present_beyond_the_shards(config: RunConfig) -> Iterator[Broken]:

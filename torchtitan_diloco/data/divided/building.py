@@ -4,7 +4,7 @@ import hashlib
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -132,8 +132,12 @@ def _hashed_text(given: str, root: Path, output: Path) -> list[File]:
 
 def divide_listed(listing: Path, output: Path) -> Division:
     """Divide the files in a list, whose lines are "[SHA256] BYTES NAME". Raises UserError."""
-    files = _read_list(listing)
-    where = f"{_LIST}: {listing}"
+    return divide_named(_read_list(listing), output, _LIST, str(listing), _EDIT_LIST)
+
+
+def divide_named(files: Mapping[str, File], output: Path, setting: str, origin: str, remedy: str) -> Division:
+    """Divide files that need not be here. Raises UserError, with ``remedy`` if they are not all for training."""
+    where = f"{setting}: {origin}"
     selection.require_finished(files, where)
     tokens = selection.token_files(filter(selection.is_visible, files))
     if absent := [name for name in tokens if name not in files]:
@@ -141,10 +145,10 @@ def divide_listed(listing: Path, output: Path) -> Division:
             f"{where} lacks {first_names(absent, NAMED)}, but has a file that describes it; add the one, or remove the other"
         )
     names = tokens or _listed_text(list(files))
-    selection.require_one_format(names, where, _EDIT_LIST)
-    selection.require_one_split(names, where, _EDIT_LIST)
+    selection.require_one_format(names, where, remedy)
+    selection.require_one_split(names, where, remedy)
     chosen = [_with_companions(files[name], lambda path: path.as_posix() in files) for name in names]
-    return _store(Division.of(chosen, "tokens" if tokens else "text", _LIST), output, _LIST)
+    return _store(Division.of(chosen, "tokens" if tokens else "text", setting), output, setting)
 
 
 def _listed_text(listed: Sequence[str]) -> list[str]:

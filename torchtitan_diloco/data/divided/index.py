@@ -31,6 +31,10 @@ Kind = Literal["text", "tokens", "prepared"]
 """What the files are: inputs of `data prepare`, token files, or the data files of a prepared corpus."""
 
 
+class TooFewFiles(UserError):
+    """A corpus cannot be divided."""
+
+
 class File(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A file of the undivided corpus. A hash is "" if it is not known.
 
@@ -85,7 +89,7 @@ class Division(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 size = 0
         rest = parts.pop()
         if len(parts) < 3:
-            raise UserError(
+            raise TooFewFiles(
                 f"{setting}: its {len(files)} file(s) make only {len(parts)} part(s), and every site stores one of "
                 "them; cut the corpus into more files, or copy all of it to each site"
             )

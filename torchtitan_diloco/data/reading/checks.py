@@ -15,6 +15,7 @@ from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.divided.index import is_divided, typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
+from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.errors import Finding, UserError
 
 _TEXT_SUFFIXES = frozenset({".txt", ".jsonl", ".parquet"})
@@ -47,6 +48,8 @@ def share_problems(config: RunConfig) -> Iterator[Finding]:
     """Yield a finding for each divided corpus of which this machine does not hold the island's share, verified."""
     for i, source in enumerate(config.data.sources):
         is_known = not isinstance(source.path, Unexpanded)  # only the job may have the path's variables
+        if is_unprepared(source):  # its preparation checks it
+            continue
         if is_known and (source.share or is_divided(source.path)) and not is_retired(config, source):
             try:
                 _check_share(config, source, f"data.sources[{i}].path")
@@ -113,7 +116,7 @@ def unprepared_sources(config: RunConfig) -> Iterator[Finding]:
     for i, source in enumerate(config.data.sources):
         path = source.path
         is_made = is_divided(path) or os.path.lexists(Path(path, FILE_NAME))
-        if source.prepare_from or source.share or is_made or not os.access(path, os.R_OK):
+        if source.prepare_from or source.has_parts or is_made or not os.access(path, os.R_OK):
             continue
         from torchtitan_diloco.data.tokens.listing import is_token_source  # slow: imports NumPy
 

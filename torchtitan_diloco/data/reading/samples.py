@@ -17,9 +17,9 @@ from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided, load_division, typical_part
 from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts, repeats_across_parts
-from torchtitan_diloco.data.preparing.prepare import ensure_prepared
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
 from torchtitan_diloco.data.selection import CopiedFiles
+from torchtitan_diloco.data.site.building import Builder
 from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import is_token_source, reads_token_files
 from torchtitan_diloco.data.tokens.reader import TokenCorpus, open_token_corpus
@@ -89,7 +89,7 @@ def _open_for_run(config: RunConfig, source: DataSource, known: Identities) -> S
         if is_new(config):
             raise
     # A run that has begun must be able to prepare its corpus again, as after a purge.
-    _prepare(source, tokenizer_dir, seq_len, accepts_copies=True)
+    Builder(tokenizer_dir, seq_len, accepts_copies=True).build(source)
     return reopen(source, tokenizer_dir, seq_len, known)
 
 
@@ -97,8 +97,8 @@ def require_share(source: DataSource) -> None:
     """Raise UserError for a divided corpus of which the table does not say what the site stores."""
     if not source.share and is_divided(source.path):
         raise UserError(
-            f"data.sources.share: is not set, but {source.path} is a divided corpus; give this island the share that "
-            f'`plan` proposes, or "{EVERYTHING}" if its site stores everything'
+            f"data.sources.divided: is not set, but {source.path} is a divided corpus; set it, and give this island the "
+            f'data.share that `plan` proposes, or "{EVERYTHING}" if its site stores everything'
         )
 
 
@@ -136,7 +136,7 @@ def reopen(source: DataSource, tokenizer_dir: str | Path, seq_len: int, known: I
 
 def open_samples(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> Samples:
     """The samples of a source, which is prepared and checked first. Raises UserError as ``source_digest`` does."""
-    if source.share or is_divided(source.path):
+    if source.has_parts or is_divided(source.path):
         return _open_divided(source, tokenizer_dir, seq_len)
     if reads_token_files(source):
         corpus = _open_tokens(source, tokenizer_dir, seq_len)
@@ -155,31 +155,18 @@ def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -
 
     Raises UserError when it is absent, damaged, or was made for another tokenizer or sequence length.
     """
-    if source.share or is_divided(source.path):
+    if source.has_parts or is_divided(source.path):
         return _open_divided(source, tokenizer_dir, seq_len).digest
     if reads_token_files(source):
         return _open_tokens(source, tokenizer_dir, seq_len).digest
-    _prepare(source, tokenizer_dir, seq_len)
+    Builder(tokenizer_dir, seq_len).build(source)
     return verify_once(source.path).digest
-
-
-def _prepare(
-    source: DataSource, tokenizer_dir: str | Path, seq_len: int, *, accepts_copies: bool = False
-) -> None:
-    ensure_prepared(
-        source.path,
-        source.prepare_from,
-        tokenizer_dir,
-        seq_len,
-        text_key=source.text_key,
-        input_format=source.format,
-        bos=source.bos,
-        accepts_copies=accepts_copies,
-    )
 
 
 def _open_divided(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> DividedCorpus:
     """Without a share, only the common part is opened, which is enough for the identity and the held-out text."""
+    if source.has_parts:
+        Builder(tokenizer_dir, seq_len).build(source)
     folders = checked_parts(source.path, source.share, scan=True)
     parts = {
         number: open_samples(DataSource(path=str(folder)), tokenizer_dir, seq_len)

@@ -128,10 +128,11 @@ def differing_values(
     """Return both values of each setting that keeps two islands apart, except those in ``but``, sorted by name.
 
     Both need a token budget, or neither. Its value may differ, since the run adopts the higher one. The entries of the
-    models' identities count as settings, and the first sequences are listed if they are the same.
+    models' identities count as settings, and the first sequences are listed if they are the same. Of the sources,
+    only those that differ are listed.
     """
     keys = {key for key in mine.keys() | theirs.keys() if mine.get(key) != theirs.get(key)}
-    keys -= {IDENTITY, assignment.FIRST_SEQUENCE}
+    keys -= {IDENTITY, assignment.FIRST_SEQUENCE, spec.CORPUS_FACTS}
     keys -= {*but} - {TOKENS}
     if mine.get(TOKENS) and theirs.get(TOKENS):
         keys.discard(TOKENS)
@@ -142,6 +143,8 @@ def differing_values(
     if not spec.is_other_function(mine.get(spec.MODEL_OUTPUTS), theirs.get(spec.MODEL_OUTPUTS)):
         keys.discard(spec.MODEL_OUTPUTS)
     values = {key: (mine.get(key), theirs.get(key)) for key in keys}
+    if spec.MANIFEST in values:
+        values[spec.MANIFEST] = spec.unmatched_corpora(mine, theirs), spec.unmatched_corpora(theirs, mine)
     my_model = identity_in(mine)
     their_model = identity_in(theirs)
     for name in identity_differences(my_model, their_model):

@@ -44,6 +44,7 @@ from torchtitan_diloco.data.reading.checks import (
     unverified_corpora,
 )
 from torchtitan_diloco.data.reading.source_weights import stored_sequences
+from torchtitan_diloco.data.site.progress import lacks_downloads
 from torchtitan_diloco.errors import Absent, Finding, Severity, UserError
 from torchtitan_diloco.net.reachability import (
     NO_SPOOL_FOLDER,
@@ -58,10 +59,11 @@ from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.restarts import min_nodes_problem
 from torchtitan_diloco.slurm.sites.profiles import Profile, site_names
 from torchtitan_diloco.slurm.sites.requirements import broken_transport, config_at, sites_of, transport_errors
-from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 from torchtitan_diloco.util.process import require_program
 from torchtitan_diloco.util.runtime import report_only, start_thread
 from torchtitan_diloco.workflows.check.inputs import (
+    FETCH,
     absent_paths,
     overlap_warnings,
     require_conversations,
@@ -280,6 +282,22 @@ def model_limits(run: Subject) -> Iterator[str]:
             )
 
 
+def unread_sources(run: Subject) -> Iterable[str]:
+    """Refuse a mixture that the islands' tables override. A run that has begun keeps its data."""
+    has_begun = run.resolved.defaults.source is DefaultsSource.RUN
+    return run.resolved.unread_sources if has_begun else _errors(run.resolved.unread_sources)
+
+
+def downloads(run: Subject) -> Iterator[str]:
+    """Refuse a job that would have to download its data on nodes without a connection."""
+    if not (run.job and run.job.site.offline):
+        return
+    for i, source in enumerate(run.config.data.sources):
+        if source.weight and lacks_downloads(source):
+            message = f"data.sources[{i}]: the input of {source.path} is not downloaded, and the site's jobs are offline"
+            yield Finding(message, FETCH, severity="error")
+
+
 def raw_sources(run: Subject) -> Iterator[str]:
     for view in run.views:
         yield from unprepared_sources(view)
@@ -303,7 +321,9 @@ def corpus_options(run: Subject) -> Iterator[str]:
 
 def corpus_stamps(run: Subject) -> Iterable[str]:
     """Warn if the island's job would have to verify a corpus while its GPUs wait."""
-    return unverified_corpora(run.config) if run.job else ()
+    if run.job and not IslandPaths(island_folder(run.config)).preparing.exists():
+        return unverified_corpora(run.config)
+    return ()
 
 
 def batches(run: Subject) -> Iterable[str]:
@@ -429,6 +449,8 @@ ALL: tuple[Check, ...] = (
     tensors,
     model_limits,
     own_code,
+    unread_sources,
+    downloads,
     raw_sources,
     corpora,
     corpus_shares,
@@ -501,7 +523,7 @@ class Purpose:
         return replace(self, skips=(*self.skips, *(each for each in ALL if each not in self.stops_at)))
 
 
-_FATAL_ANYWHERE = (tensors, raw_sources, initial_weights, own_code)
+_FATAL_ANYWHERE = (tensors, unread_sources, raw_sources, initial_weights, own_code)
 _OF_DATA = (batches, conversations)
 _BEFORE_A_JOB = (island_files, hub_files, corpus_shares, corpus_options, stored_run, *_OF_DATA)
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
@@ -514,6 +536,9 @@ RUN = Purpose(
 )
 PREPARED = Purpose(stops_at=_OF_DATA).only_stopping()
 """The checks that `run` adds once it has prepared the corpora."""
+BEFORE_PREPARING = Purpose(stops_at=(unread_sources, raw_sources)).only_stopping()
+AFTER_PREPARING = Purpose(stops_at=(corpus_shares,)).only_stopping()
+"""The checks of `data prepare FILE`, beside those of opening the sources."""
 PLAN = Purpose(skips=(*_BEFORE_A_JOB, placeholders, estimates))
 HUB_HOST = Purpose(skips=(*_BEFORE_A_JOB, callbacks, milestone_command))
 SUBMIT = Purpose(
@@ -523,6 +548,7 @@ SUBMIT = Purpose(
         slurm_job,
         site_limits,
         corpora,
+        downloads,
         corpus_shares,
         corpus_options,
         callbacks,

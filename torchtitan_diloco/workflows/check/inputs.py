@@ -19,6 +19,7 @@ from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.errors import Finding, UserError
 
 _BRING = "copy it here, or correct the path"
+FETCH = "run `torchtitan-diloco data prepare` with the run's file first"
 _SMALL_BYTES = 8 << 20
 """Conversations of this size are encoded in seconds."""
 
@@ -30,17 +31,10 @@ def absent_paths(config: RunConfig) -> Iterator[Finding]:
         if not (isinstance(config.model.hf_assets_path, Unexpanded) or lacks_tokenizer_files(config)):
             tokenizer_folder(config.model.hf_assets_path)
     except UserError as e:
-        yield Finding(str(e), _BRING)
+        yield Finding(str(e), FETCH if config.model.hf_assets_repo else _BRING)
+    yield from absent_sources(config)
     for i, source in enumerate(config.data.sources):
-        if not source.weight:  # the run's checkpoints may stand in for it
-            continue
-        made_from = source.prepare_from
-        found = made_from.startswith(("bundled:", "hf:")) or any(glob.iglob(made_from, recursive=True))
-        if made_from and not found and _absent(made_from) and _absent(source.path):
-            yield Finding(f'data.sources[{i}].prepare_from: "{made_from}" does not exist', _BRING)
-        elif not made_from and _absent(source.path):
-            yield from _absent_corpus(source.path, f"data.sources[{i}].path")
-        elif os.path.isfile(Path(source.path, FILE_NAME)):
+        if source.weight and os.path.isfile(Path(source.path, FILE_NAME)):
             try:
                 verify_sizes(source.path, setting=f"data.sources[{i}].path")
             except UserError as error:  # as with an absent corpus, a copy may be under way
@@ -52,6 +46,21 @@ def absent_paths(config: RunConfig) -> Iterator[Finding]:
     ):
         if path and "://" not in path and _absent(path):
             yield Finding(f'{key}: "{path}" does not exist', _BRING)
+
+
+def absent_sources(config: RunConfig) -> Iterator[Finding]:
+    """Yield a warning for each source that is neither here, nor can be prepared here."""
+    for i, source in enumerate(config.data.sources):
+        if not (
+            source.weight and _absent(source.path)
+        ):  # the run's checkpoints may stand in for one without weight
+            continue
+        made_from = source.prepare_from
+        found = made_from.startswith(("bundled:", "hf:")) or any(glob.iglob(made_from, recursive=True))
+        if not made_from:
+            yield from _absent_corpus(source.path, f"data.sources[{i}].path")
+        elif not found and _absent(made_from):
+            yield Finding(f'data.sources[{i}].prepare_from: "{made_from}" does not exist', _BRING)
 
 
 def _absent_corpus(path: str, key: str) -> Iterator[Finding]:

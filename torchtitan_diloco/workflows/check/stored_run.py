@@ -27,7 +27,6 @@ from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint
 from torchtitan_diloco.config.validation.consistency import (
     agreed_settings,
-    corpus_agreement,
     must_agree,
 )
 from torchtitan_diloco.data.divided.index import SHARDS
@@ -46,6 +45,7 @@ from torchtitan_diloco.data.reading.samples import (
 )
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import Source
+from torchtitan_diloco.data.site.facts import described_corpora
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.resume_rules import (
@@ -79,7 +79,7 @@ from torchtitan_diloco.outer.history.in_effect import (
     with_pending,
 )
 from torchtitan_diloco.outer.samples.leases import ELASTIC
-from torchtitan_diloco.outer.spec import MANIFEST
+from torchtitan_diloco.outer.spec import CORPUS_FACTS, MANIFEST
 from torchtitan_diloco.store.amendment_requests import asked
 from torchtitan_diloco.store.folder import HubPaths, StepPaths
 from torchtitan_diloco.store.hub_state import stored_manifest
@@ -345,12 +345,14 @@ def _corpora(config: RunConfig) -> Identities:
     found: dict[str, Any] = {}
     for source in config.data.sources:
         with suppress(UserError, OSError):  # other checks report a missing or damaged corpus
-            if not (source.share or is_token_source(source.path)):
+            if not (source.has_parts or is_token_source(source.path)):
                 manifest = load_manifest(source.path)
                 found[source.path] = {"digest": manifest.digest, "sequences": manifest.counts.sequences}
-            elif not source.prepare_from and is_verified(source.path):
+            elif (source.has_parts or not source.prepare_from) and is_verified(source.path):
                 samples = open_samples(
-                    replace(source, share=""), config.model.hf_assets_path, config.training.seq_len
+                    replace(source, share="", prepare_from=""),
+                    config.model.hf_assets_path,
+                    config.training.seq_len,
                 )
                 found[source.path] = {"digest": samples.digest, "sequences": len(samples)}
     return {**found, **retired_sources(config)}
@@ -369,7 +371,7 @@ def _known_settings(config: RunConfig, corpora: Identities, at_site: bool) -> di
     if config.data.sources:
         known["data.shared"] = config.data.shared
         with suppress(KeyError):  # a source has not been identified
-            known |= corpus_agreement(config, [corpora[one.path]["digest"] for one in config.data.sources])
+            known |= described_corpora(config, corpora)
     return known
 
 
@@ -380,7 +382,9 @@ def _hub_findings(
     mine = {**{key: value for key, value in theirs.items() if not must_agree(key)}, **known}
     if config.data.shared and len(mine.get(MANIFEST, ())) != len(config.data.sources):
         # The corpora differ, whatever their digests.
-        mine[MANIFEST] = [source.path for source in config.data.sources]
+        digests = {facts["path"]: digest for digest, facts in theirs.get(CORPUS_FACTS, {}).items()}
+        mine[MANIFEST] = [digests.get(path, path) for path in config.data.paths]
+        mine[CORPUS_FACTS] = {path: {"path": path} for path in config.data.paths}
     amendments = agreed_in(hub["state"])
     changed = differences(mine, theirs, amended(amendments))
     if COUNT in changed and counts_tables(resolved):
@@ -475,7 +479,7 @@ def _sources(config: RunConfig, corpora: Identities, placement: Placement) -> li
     def cut(table: DataSource) -> Source:
         whole = Retired(table.path, corpora[table.path]["digest"], corpora[table.path]["sequences"])
         samples, _ = split(whole, config.data.held_out, placement)
-        shards = SHARDS if table.share else config.data.shards
+        shards = SHARDS if table.has_parts else config.data.shards
         return Source.cut(samples.digest, len(samples), shards=shards, seed=config.data.seed)
 
     return [cut(table) for table in config.data.sources if table.path in corpora]

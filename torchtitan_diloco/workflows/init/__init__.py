@@ -30,28 +30,39 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
             raise UserError(f"--{option.replace('_', '-')}: describes a run on clusters; give --sites too")
     if inputs == Inputs():
         return draft
-    if inputs.text is None:
+    if not inputs.text:
         raise UserError(
-            "--text: is needed with --text-key, --format, --tokenizer and --model; give your text, or bundled:kjv, "
+            "--text: is needed with the options that describe a text or a model; give your text, or bundled:kjv, "
             "or --sites for a run on clusters"
         )
-    if "prepare_from" not in draft.get("data.sources", [{}])[0]:
+    if not draft.get("data.sources", [{}])[0].get("prepare_from", "").startswith("bundled:"):
         raise UserError(
             f'--text: the recipe "{name}" does not tokenize text on first use; choose one that does, such as '
             "quickstart, or leave out --text and name your data in the file"
         )
     from torchtitan_diloco.workflows.init import model, text  # slow: imports Arrow
 
-    sample = text.read_sample(draft, inputs.text, inputs.text_key, inputs.format)
+    if inputs.model and inputs.hf_config:
+        raise UserError(
+            "--hf-config: trains from scratch, and --model has its own; leave out one of the two options"
+        )
+    samples = [text.read_sample(draft, each, inputs.format) for each in inputs.texts()]
     weights = None if inputs.model is None else model.use_pretrained(draft, inputs.model)
-    with text.chosen_tokenizer(draft, sample, inputs.tokenizer, weights) as folder:
-        tokens = text.count_tokens(draft, sample, folder)
+    shape = None
+    own_tokenizer = None
+    if inputs.hf_config:
+        shape = model.use_shape(draft, inputs.hf_config)
+        draft.put("training.seq_len", min(draft.get("training.seq_len"), shape.max_seq_len))
+        own_tokenizer = None if inputs.tokenizer else model.tokenizer_beside(inputs.hf_config)
+    with text.chosen_tokenizer(draft, samples, inputs.tokenizer or own_tokenizer, weights) as folder:
+        if shape and own_tokenizer:
+            model.keep_vocabulary(draft, shape)
+        tokens = text.tokens_of_epoch(draft, samples, folder)
         text.fit_length(draft, tokens, is_pretrained=weights is not None)
-        text.add_source(draft, sample, folder)
-    if weights is not None:
+        text.add_sources(draft, samples, folder)
+    if inputs.model or inputs.hf_config:
         model.choose_fragments(draft)
         model.remark_on_memory(draft)
-    draft.put(
-        "job.description", f"{inputs.model or 'A small Llama 3'} on {inputs.text}, from the recipe {name}"
-    )
+    trained = inputs.model or inputs.hf_config or "A small Llama 3"
+    draft.put("job.description", f"{trained} on {', '.join(inputs.text)}, from the recipe {name}")
     return draft

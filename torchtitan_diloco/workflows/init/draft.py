@@ -1,5 +1,6 @@
 """The user's inputs to `init`, and a run's file while it is being built from them."""
 
+import math
 import re
 import tomllib
 from collections.abc import Iterator, Sequence
@@ -16,19 +17,34 @@ from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.tokens import create_token
 
-OF_CLUSTERS = ("wan", "nodes", "accounts", "host", "tokens", "step_s", "hf_config", "shares", "queued")
+OF_CLUSTERS = ("wan", "nodes", "accounts", "host", "tokens", "step_s", "shares", "queued")
 """The inputs that need ``sites``."""
 
 _COMMENT = re.compile(r'\s# ([^"]*)$')
 _OTHER_OUTPUT = "choose another file with --output"
 
 
+@dataclass(frozen=True, slots=True)
+class Text:
+    """One source as the user gives it. Without a ``weight``, the run weighs it by its tokens."""
+
+    given: str
+    key: str
+    weight: float | None
+
+    def settings(self) -> dict[str, Any]:
+        """Return the keys of its table that have no default value."""
+        weight = {} if self.weight is None else {"weight": self.weight}
+        return weight | ({} if self.key == "text" else {"text_key": self.key})
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Inputs:
     """What the user gives to `init`, whose options describe the fields."""
 
-    text: str | None = None
-    text_key: str = "text"
+    text: Sequence[str] = ()
+    weights: str | None = None
+    text_key: Sequence[str] = ()
     format: InputFormat | None = None
     tokenizer: str | None = None
     model: str | None = None
@@ -42,6 +58,31 @@ class Inputs:
     step_s: Sequence[float] = ()
     shares: bool = False
     queued: Sequence[float] = ()
+
+    def texts(self) -> list[Text]:
+        """Return each text with its options. Raises UserError if these do not match the texts."""
+        count = len(self.text)
+        keys = list(self.text_key) or ["text"]
+        if len(keys) not in (1, count):
+            raise UserError(
+                f"--text-key: got {len(keys)} keys for {count} texts; give one for all, or one for each"
+            )
+        if len(set(self.text)) < count:
+            raise UserError("--text: a text is given twice; give it once, with a larger weight")
+        weights = [None] * count if self.weights is None else _weights(self.weights, count)
+        return list(map(Text, self.text, keys * count, weights))
+
+
+def _weights(given: str, count: int) -> list[float]:
+    try:
+        weights = [float(word) for word in given.split(",")]
+    except ValueError:
+        weights = []
+    if len(weights) != count or not all(0 < weight < math.inf for weight in weights):
+        raise UserError(
+            f"--weights {given}: give a number above 0 for each of the {count} --text, such as 3,1"
+        )
+    return weights
 
 
 class Draft:
@@ -86,6 +127,11 @@ class Draft:
         node[path[-1]] = value
         self._comments = {at: text for at, text in self._comments.items() if at[: len(path)] != path}
         self._comments[path] = comment
+
+    def remove(self, key: str) -> None:
+        """Remove a key of the form SECTION.NAME, if it is set."""
+        section, name = key.split(".")
+        self._document[section].pop(name, None)
 
     def put_for_islands(self, key: str, values: Sequence[Any], comment: str = "") -> None:
         """Set a key once if all islands have the same value, and otherwise for those whose value is not None."""

@@ -14,6 +14,7 @@ from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME, download
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.branch_point import SETTING
@@ -57,16 +58,41 @@ def use_pretrained(draft: Draft, given: str) -> str:
     return folder
 
 
-def shape_settings(given: str) -> dict[str, Any]:
+def use_shape(draft: Draft, given: str) -> Shape:
+    """Train the model of a Hugging Face config from scratch. The file gets the shape, so that it needs no other."""
+    settings = shape_settings(given, "--hf-config")
+    draft.put("model", {})
+    for key, value in settings.items():
+        draft.put(key, value)
+    draft.remarks.append(f"Model: the shape of {given}, with random weights.")
+    return hf_config.shape_in(settings)
+
+
+def keep_vocabulary(draft: Draft, shape: Shape) -> None:
+    """Undo the fit to the tokenizer's size. A config pads the vocabulary of its own tokenizer on purpose."""
+    draft.put("model.vocab_size", max(shape.vocab_size, draft.get("model.vocab_size", 0)))
+
+
+def tokenizer_beside(config: str) -> str | None:
+    """Return the folder or the Hub name of the tokenizer that comes with a Hugging Face config, if any."""
+    path = Path(os.path.expanduser(config))
+    if not path.exists():
+        return config
+    folder = Path(config) if path.is_dir() else Path(config).parent
+    return os.path.join(".", folder) if (folder.expanduser() / "tokenizer.json").is_file() else None
+
+
+def shape_settings(given: str, flag: str = "--model") -> dict[str, Any]:
     """Return the [model] settings of a folder or a Hub name, without fetching the weights. Raises UserError."""
     folder = os.path.expanduser(given)
-    is_on_hub = not os.path.isdir(folder)
+    is_file = flag != "--model" and folder.endswith(".json")
+    is_on_hub = not (is_file or os.path.isdir(folder))
     if is_on_hub:
         if not re.fullmatch(HUB_NAME, given):
             raise UserError(
-                f"--model: there is no folder {given!r}; give a model's folder, or its Hub name as OWNER/NAME"
+                f"{flag}: there is no folder {given!r}; give a model's folder, or its Hub name as OWNER/NAME"
             )
-        folder = download(given, [hf_config.FILE], "--model")
+        folder = download(given, [hf_config.FILE], flag)
     try:
         if is_on_hub and "quantization_config" in hf_config.read(Path(folder, hf_config.FILE)):
             raise UserError(f"{given} is quantized; {unquantized_release(given)}")
@@ -74,7 +100,7 @@ def shape_settings(given: str) -> dict[str, Any]:
         _built_tensors(settings)  # refuses an architecture before its weights are downloaded
         return settings
     except UserError as error:
-        raise UserError(f"--model: {error}") from error
+        raise UserError(f"{flag}: {error}") from error
 
 
 def require_weights(folder: str, given: str) -> None:

@@ -5,7 +5,6 @@ import re
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -36,10 +35,6 @@ SPOOL_PATIENCE_S = 86400.0
 UNMERGED_TIMEOUT_S = 3600.0
 """island.unmerged_timeout_s unless the run's file says when an island gives up on its hub."""
 REBOOT = "# The next command prints a line for `crontab -e`, which restarts it after a reboot of this node."
-AT_EACH_SITE = "# At each site, "
-"""In the comment that `init` puts at the top of a run's file, this line precedes the commands that fetch the data."""
-SHELL_WORD = re.compile(r"""(?:[^\s'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*")+""")
-"""One word of a command, with its quotes."""
 JOB_SIZE = ("nodes", "ranks", "min_nodes", "time")
 """The [slurm] settings of an island that the other sites get, for `plan`."""
 PRIVATE = ("setup", "env", "srun", "directives", "binds", "proxy", "notes")
@@ -109,7 +104,10 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     name = run.path.name
     chain = "" if config.slurm.requeue else f" --chain {CHAIN}"
     place = f" --site={shlex.quote(site)}" if site else ""
-    submit = f"{PROGRAM} slurm submit {path_argument(name)}{place} --island {island}{chain}"
+    selection = f"{path_argument(name)}{place} --island {island}"
+    if needs_preparing(config):
+        lines.append(f"{PROGRAM} data prepare {selection} --submit &&")
+    submit = f"{PROGRAM} slurm submit {selection}{chain}"
     title = f"Island {island} of run {config.job.name}. Type these commands in this folder, on a login node."
     lines.insert(
         0, "# Repeat them at any time to start what is missing, and to give queued jobs an edited file."
@@ -117,47 +115,15 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     folder.route = f"{site}, {folder.route}" if site else folder.route
     folder.files = {
         name: _finished(run, island, written, setup),
-        COMMANDS: "".join(
-            f"{line}\n" for line in (*_data_commands(run, config), _comment(title), *lines, submit)
-        ),
+        COMMANDS: "".join(f"{line}\n" for line in (_comment(title), *lines, submit)),
         **dict(_own_profiles(run, site)),
     }
     return folder
 
 
-def _data_commands(run: Resolved, config: RunConfig) -> list[str]:
-    """Repeat the data commands from `init`. They stay comments, because they are too heavy for a login node."""
-    pattern = rf"^{AT_EACH_SITE}.*\n((?:# .*\n)+?)# bash {COMMANDS}$"
-    found = re.search(pattern, run.path.read_text("utf-8-sig"), re.MULTILINE)
-    if found is None:
-        return []
-    paths = {"--tokenizer": config.model.hf_assets_path}
-    if len(config.data.sources) == 1:  # otherwise the text of `init` may be that of any source
-        paths["--output"] = config.data.sources[0].path
-        paths["--share"] = config.data.sources[0].share or "SHARE"
-    values = {
-        key: path_argument(run.written_paths.get(path, path), expand=True) for key, path in paths.items()
-    }
-    values["--seq-len"] = str(config.training.seq_len)
-    lines = ["# Before the first job, fetch the data to this folder. Run `data prepare` in a CPU job."]
-    for line in found[1].splitlines():
-        command = line.removeprefix("#")
-        if command.lstrip().startswith(f"{PROGRAM} data prepare "):
-            lines += _prepare_lines(command, values)
-        else:
-            lines.append(_comment(command))
-    return lines
-
-
-def _prepare_lines(command: str, values: dict[str, str]) -> Iterator[str]:
-    """Yield a `data prepare` command with these values of its options, since the file may have been edited."""
-    words = SHELL_WORD.findall(command)
-    given = dict(pairwise(words))
-    tokenizer = values["--tokenizer"]
-    if given.get("--tokenizer", tokenizer) != tokenizer:
-        yield _comment(f"model.hf_assets_path has changed since `init`. Fetch that tokenizer to {tokenizer}.")
-    updated = [values.get(option, word) for option, word in pairwise(["", *words])]
-    yield _comment(" " + " ".join(updated))
+def needs_preparing(config: RunConfig) -> bool:
+    """Return whether an island makes some of its data itself. Otherwise, its jobs may be queued during a copy."""
+    return bool(config.model.hf_assets_repo) or any(source.prepare_from for source in config.data.sources)
 
 
 def _is_rsync(remote: str) -> bool:

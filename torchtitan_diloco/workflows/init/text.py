@@ -1,11 +1,12 @@
 """Fit a draft to the user's text: its source, its tokenizer, and the length and validation of the run."""
 
+import glob
 import hashlib
 import json
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,7 @@ from typing import get_args
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.config.hub_files import SCHEME, HubFiles
 from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.config.schema.diloco import DataSource, InputFormat
 from torchtitan_diloco.config.tokenizer import auto_ending
@@ -29,7 +31,7 @@ from torchtitan_diloco.data.selection import METADATA, skipped_note
 from torchtitan_diloco.data.splits import RECORD_SUFFIXES
 from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.workflows.init.draft import Draft
+from torchtitan_diloco.workflows.init.draft import Draft, Text
 
 READ_CHARACTERS = 64_000_000
 """More than any recipe trains on. The rest of a longer text is first read by the run."""
@@ -65,13 +67,20 @@ HELD_OUT_RANGE = (0.005, 0.1)
 class TextSample:
     """Evenly spaced ``pieces`` of the first ``characters`` of a source's text. A short text is there in full."""
 
+    text: Text
     source: DataSource
     pieces: list[str]
     characters: int
 
 
-def read_sample(draft: Draft, text: str, text_key: str, form: InputFormat | None) -> TextSample:
+def read_sample(draft: Draft, given: Text, form: InputFormat | None) -> TextSample:
     """Find the text's files and format, and read them. Raises UserError if they are unreadable or empty."""
+    text = given.given
+    text_key = given.key
+    if text.startswith(SCHEME):
+        raise UserError(
+            f"--text: {text} is for a run with --sites; for a first run here, download some of its files"
+        )
     if not text or not text.isprintable():
         raise UserError(f"--text: give the path of a file or folder, not {text[:60]!r}")
     if form not in (None, *get_args(InputFormat)):
@@ -111,23 +120,39 @@ def read_sample(draft: Draft, text: str, text_key: str, form: InputFormat | None
             "select other files with a quoted glob pattern"
         )
     source = DataSource(path="", prepare_from=text, text_key=text_key, format=form, bos="tokenizer")
-    return TextSample(source, sampled, characters)
+    return TextSample(given, source, sampled, characters)
 
 
-def add_source(draft: Draft, sample: TextSample, tokenizer: Path) -> None:
+def add_sources(draft: Draft, samples: Sequence[TextSample], tokenizer: Path) -> None:
     """Replace the recipe's sources. Call once the sequence length is final."""
-    source = sample.source
-    stem = re.sub(r"[^\w-]", "_", draft.output.stem)
-    name = stem + auto_ending(source, tokenizer, draft.get("training.seq_len"))
-    table = {
-        "path": f"{draft.get('job.dump_folder')}/data/{name}",
-        "prepare_from": as_written(source.prepare_from),
-        "format": source.format,
-        "bos": source.bos,
-    }
-    if source.text_key != "text":
-        table["text_key"] = source.text_key
-    draft.put("data.sources", [table])
+    tables = []
+    for sample, name in zip(samples, corpus_names(draft, [each.text for each in samples]), strict=True):
+        source = sample.source
+        ending = auto_ending(source, tokenizer, draft.get("training.seq_len"))
+        table = {
+            "path": f"{draft.get('job.dump_folder')}/data/{name}{ending}",
+            "prepare_from": as_written(source.prepare_from),
+            "format": source.format,
+            "bos": source.bos,
+        }
+        tables.append(table | sample.text.settings())
+    draft.put("data.sources", tables)
+
+
+def corpus_names(draft: Draft, texts: Sequence[Text]) -> list[str]:
+    """Name each corpus after the run's file and, in a mixture, after its text."""
+    stem = draft.output.stem
+    names = [f"{stem}-{_short_name(text.given)}" for text in texts] if len(texts) > 1 else [stem]
+    names = [re.sub(r"[^\w-]", "_", name) for name in names]
+    return [f"{name}-{number}" if names.count(name) > 1 else name for number, name in enumerate(names)]
+
+
+def _short_name(given: str) -> str:
+    """Return a dataset's name, or else the last name of a path that is no pattern."""
+    if files := HubFiles.parse(given):
+        return files.repository.partition("/")[2]
+    names = [name for name in Path(given).parts if not glob.has_magic(name)]
+    return names[-1].partition(".")[0] if names else "text"
 
 
 def format_of(text: str, text_key: str) -> InputFormat:
@@ -163,20 +188,22 @@ def _pieces(files: list[Path], text_key: str, form: InputFormat) -> Iterator[str
 
 @contextmanager
 def chosen_tokenizer(
-    draft: Draft, sample: TextSample, given: str | None, weights: str | None
+    draft: Draft, samples: Sequence[TextSample], given: str | None, weights: str | None
 ) -> Iterator[Path]:
     """Select the ``given`` tokenizer, that beside the ``weights``, or a new one. Yield a folder with its files."""
     if name := given or weights:
         yield use_tokenizer(draft, os.path.expanduser(name), weights)
         return
     files = {
-        "tokenizer.json": _train_tokenizer(sample).to_str(),
+        "tokenizer.json": _train_tokenizer(samples).to_str(),
         "tokenizer_config.json": json.dumps({"eos_token": EOS}),
     }
     # With the digest in its name, a new tokenizer never replaces that of an earlier run.
     digest = hashlib.sha256(files["tokenizer.json"].encode()).hexdigest()[:8]
     target = draft.output.parent / f"{draft.output.stem}-tokenizer-{digest}"
     draft.put("model.hf_assets_path", as_written(str(target)), "a tokenizer that was trained on the text")
+    if draft.get("model.vocab_size") or draft.get("model.hf_fields"):
+        draft.put("model.vocab_size", TOKENIZER_ENTRIES, "at least the tokenizer's entries")
     draft.remarks.append(f"Tokenizer: trained on the text, in {target}.")
     with TemporaryDirectory() as folder:
         for name, content in files.items():
@@ -185,7 +212,14 @@ def chosen_tokenizer(
         yield Path(folder)
 
 
-def count_tokens(draft: Draft, sample: TextSample, folder: Path) -> int:
+def tokens_of_epoch(draft: Draft, samples: Sequence[TextSample], folder: Path) -> int:
+    """Return the tokens of the mixture after which its first text begins to repeat."""
+    counts = [_count_tokens(draft, sample, folder) for sample in samples]
+    weights = [sample.text.weight or count for sample, count in zip(samples, counts, strict=True)]
+    return round(min(count * sum(weights) / weight for count, weight in zip(counts, weights, strict=True)))
+
+
+def _count_tokens(draft: Draft, sample: TextSample, folder: Path) -> int:
     """Count the sample's tokens, and return that count scaled to all the text that was read."""
     encoded = vocabulary_of(folder).tokenizer.encode_batch_fast(sample.pieces, add_special_tokens=False)
     counted = max(1, sum(map(len, encoded)))
@@ -225,7 +259,7 @@ def use_tokenizer(draft: Draft, name: str, weights: str | None) -> Path:
     return folder
 
 
-def _train_tokenizer(sample: TextSample) -> Tokenizer:
+def _train_tokenizer(samples: Sequence[TextSample]) -> Tokenizer:
     """Train a byte-level BPE, which can encode any text."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -237,7 +271,7 @@ def _train_tokenizer(sample: TextSample) -> Tokenizer:
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
         show_progress=False,
     )
-    tokenizer.train_from_iterator(sample.pieces, trainer)
+    tokenizer.train_from_iterator([piece for sample in samples for piece in sample.pieces], trainer)
     return tokenizer
 
 

@@ -5,11 +5,11 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.data.divided.index import (
     EVERYTHING,
     PARTS,
@@ -159,11 +159,37 @@ class ShareProposal:
     current: str
 
 
-def side_by_side(reads: Sequence[float], corpus: float, division: Division | None = None) -> list[str]:
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    """How the islands read one source.
+
+    Attributes:
+        tables, fractions: For each island, its table of the source, and the part of the corpus that it reads.
+        path: The copy that this machine knows best.
+        tokens: Those that all islands read.
+    """
+
+    tables: Sequence[DataSource]
+    fractions: list[float]
+    path: str
+    tokens: float
+
+    @classmethod
+    def of(cls, tables: Sequence[DataSource], reads: Sequence[float], config: RunConfig) -> "_Reading":
+        known = {
+            path: training_tokens(stored_sequences(path, config.training.seq_len), config) or 0
+            for path in sorted({table.path for table in tables})
+        }
+        path = max(known, key=known.__getitem__)
+        corpus = max(known[path], sum(reads))
+        return cls(tables, [read / corpus for read in reads], path, sum(reads))
+
+
+def side_by_side(reads: Sequence[float], corpus: float, *divisions: Division) -> list[str]:
     """Return a share for each island that reads so many tokens of a corpus with ``corpus`` tokens.
 
-    The shares overlap only where the corpus is too small for their margins, and then they cover all of it. With the
-    ``division``, a share grows until its whole parts are large enough, which matters for a corpus of few files.
+    The shares overlap only where the corpus is too small for their margins, and then they cover all of it. With
+    ``divisions``, a share grows until its whole parts are large enough in each, which matters for a corpus of few files.
     """
     total = sum(reads)
     widths = [SHARE_MARGIN * PERCENTILES * read / max(corpus, total) for read in reads]
@@ -174,8 +200,8 @@ def side_by_side(reads: Sequence[float], corpus: float, division: Division | Non
         first = round(squeeze * sum(widths[:number])) + (grown if squeeze == 1 else 0)
         count = max(2, math.ceil(width))  # one percentile may fall between two parts
         least = width * LEAST_MARGIN / SHARE_MARGIN
-        while (
-            division and count < PERCENTILES and _filled_percentiles(division, _share(first, count)) < least
+        while count < PERCENTILES and any(
+            _filled_percentiles(division, _share(first, count)) < least for division in divisions
         ):
             count += 1
             grown += 1
@@ -204,8 +230,9 @@ def _expected_tokens(plan: Estimate, queued: Sequence[float]) -> list[float]:
 
 
 def propose_shares(scenario: Scenario, plan: Estimate, queued: Sequence[float] = ()) -> list[ShareProposal]:
-    """Propose shares by source, then by island, from the tokens that each island is expected to read. Raises UserError.
+    """Propose one share for each island, from the tokens that it is expected to read. Raises UserError.
 
+    The result lists it for each divided source, or for all if none is divided. It suits the source of which most is read.
     A corpus that is not on this machine is taken to last for exactly one epoch. There are none unless all islands list
     the same corpora, in the same order.
     """
@@ -218,22 +245,37 @@ def propose_shares(scenario: Scenario, plan: Estimate, queued: Sequence[float] =
     if len(views) < 2 or not (is_alike and config.semi_sync.traits.shared_anchor):
         return []
     weights = [shares_of(dict(enumerate(estimated_weights(view)))) for view in views]
-    proposals = []
+    has_divided = any(source.has_parts for view in views for source in view.data.sources)
+    readings = []
     for number, tables in enumerate(zip(*(view.data.sources for view in views), strict=True)):
         reads = [count * weight[number] for count, weight in zip(tokens, weights, strict=True)]
-        if not any(reads):
-            continue
-        known = {
-            path: training_tokens(stored_sequences(path, config.training.seq_len), config)
-            for path in {table.path for table in tables}
-        }
-        path = max(sorted(known), key=lambda path: known[path] or 0)
-        division = load_division(path) if is_divided(path) else None
-        shares = side_by_side(reads, known[path] or sum(reads), division)
-        for island, table, share in zip(plan.islands, tables, shares, strict=True):
-            stored = _corpus_bytes(config, path, share, sum(reads))
-            proposals.append(ShareProposal(island.id, table.path, share, stored, table.share))
-    return proposals
+        if any(reads) and (not has_divided or any(table.has_parts for table in tables)):
+            readings.append(_Reading.of(tables, reads, config))
+    if not readings:
+        return []
+    fractions = [max(each.fractions[island] for each in readings) for island in range(len(views))]
+    divisions = (load_division(each.path) for each in readings if is_divided(each.path))
+    shares = side_by_side(fractions, 1, *divisions)
+    return [
+        ShareProposal(
+            island.id, table.path, share, _corpus_bytes(config, each.path, share, each.tokens), table.share
+        )
+        for each in readings
+        for island, table, share in zip(plan.islands, each.tables, shares, strict=True)
+    ]
+
+
+def by_island(proposals: Sequence[ShareProposal]) -> dict[int, ShareProposal]:
+    """Sum the proposals of each island's sources."""
+    summed: dict[int, ShareProposal] = {}
+    for each in proposals:
+        if earlier := summed.get(each.island):
+            current = each.current if earlier.current == each.share else earlier.current
+            each = replace(
+                each, path=f"{earlier.path}, {each.path}", bytes=earlier.bytes + each.bytes, current=current
+            )
+        summed[each.island] = each
+    return summed
 
 
 def share_lines(proposals: Sequence[ShareProposal], *, always: bool) -> Iterator[str]:
@@ -243,6 +285,6 @@ def share_lines(proposals: Sequence[ShareProposal], *, always: bool) -> Iterator
         or any(each.current for each in proposals)
         or sum(each.bytes for each in proposals) > LARGE_BYTES
     ):
-        for each in proposals:
+        for each in by_island(proposals).values():
             now = f', now "{each.current}"' if each.current not in ("", each.share) else ""
-            yield f'Share of {each.path} for island {each.island}: "{each.share}" ({size(each.bytes)}){now}'
+            yield f'Share of {each.path} for island {each.island}: data.share = "{each.share}" ({size(each.bytes)}){now}'

@@ -7,6 +7,7 @@ import pytest
 
 from tests.helpers.divided_corpora import command, write_token_files
 from torchtitan_diloco.cli import hub, init, plan
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.divided.index import Division, File
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.samples.assignment import expand
@@ -62,19 +63,19 @@ def test_plan_follows_the_speeds_the_queues_and_the_size_of_the_corpus(tmp_path,
     command("divide", "--input", write_token_files(tmp_path / "whole", 40, 105), "--output", "web")
     assert sum(widths()) == pytest.approx(63, abs=5)  # the corpus is twice the budget
     assert plan.main([str(file), "--wan=2Gbit,25ms", *SPEEDS]) == 0
-    assert 'Share of web for island 0: "0-4' in capsys.readouterr().out
+    assert 'Share of web for island 0: data.share = "0-4' in capsys.readouterr().out
     with pytest.raises(UserError, match="--queued"):
         widths("--queued=1")
 
 
 @pytest.mark.slow
-def test_init_writes_the_shares_and_each_site_gets_its_command(tmp_path, monkeypatch, capsys):
+def test_init_writes_the_shares_and_each_site_gets_its_own(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     sites = "--sites lumi leonardo jupiter --wan 2Gbit,25ms --host 127.0.0.1 --shares"
     queued = "--queued=0", "--queued=0.5", "--queued=0.2"
     assert init.main([*sites.split(), *queued]) == 0
     tables = tomllib.loads((tmp_path / "run.toml").read_text())["islands"]
-    shares = [table["data"]["sources"][0]["share"] for table in tables]
+    shares = [table["data"]["share"] for table in tables]
     result = proposed(capsys, "run.toml", *queued)
     assert shares == [each["share"] for each in result["corpus_shares"]]
     assert [each["bytes"] for each in result["corpus_shares"]] == pytest.approx(
@@ -82,5 +83,5 @@ def test_init_writes_the_shares_and_each_site_gets_its_command(tmp_path, monkeyp
     )
     assert hub.main(["init", "run.toml"]) == 0
     for island, share in enumerate(shares):
-        (commands,) = tmp_path.rglob(f"island-{island}/commands.txt")
-        assert f"--share {share}\n" in commands.read_text()
+        config = load_config(f"sites/island-{island}/run.toml", [f"--island.id={island}"]).config
+        assert [source.share for source in config.data.sources] == [share]

@@ -93,11 +93,15 @@ def _corpus(config: RunConfig, number: int) -> Probe:
         from torchtitan_diloco.data.manifest import verify_sizes
         from torchtitan_diloco.data.preparing.sources import check_fits
         from torchtitan_diloco.data.reading.checks import is_retired
+        from torchtitan_diloco.data.site.progress import is_unprepared
         from torchtitan_diloco.data.tokens.listing import reads_token_files
         from torchtitan_diloco.data.tokens.source import TokenSource
 
         if is_retired(config, source):
             return [probe.row("ok", "its weight is 0, so its files are not needed")]
+        if is_unprepared(source):
+            seen = f"the first job prepares it from {source.prepare_from}, while its GPUs wait"
+            return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` first")]
         path = Path(source.path)
         if source.share:
             parts = checked_parts(path, source.share, setting)
@@ -106,9 +110,6 @@ def _corpus(config: RunConfig, number: int) -> Probe:
             files = TokenSource(path, setting).describe()
             tokens = sum(file.tokens for file in files)
             return [probe.row("ok", f"{tokens} tokens in {len(files)} file(s), none truncated")]
-        if source.prepare_from and not path.exists():
-            seen = f"the first job prepares it from {source.prepare_from}, while its GPUs wait"
-            return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` first")]
         manifest = verify_sizes(path, setting=setting)
         check_fits(manifest, path, config.model.hf_assets_path, config.training.seq_len)
         nbytes = size(sum(record.bytes for record in manifest.files))

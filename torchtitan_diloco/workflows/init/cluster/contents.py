@@ -1,58 +1,45 @@
-"""Choose the model, the tokenizer and the corpus of a cluster run.
+"""Choose the model and the tokenizer of a cluster run.
 
-The sites need the files, and this machine does not. So the steps return the commands that fetch them at a site. In the
-paths that the user gives, ``~`` and variables such as $SCRATCH have the sites' values.
+The sites need the files, and this machine does not. `data prepare` downloads those of the Hugging Face Hub, and for the
+others, the steps return a comment that asks for a copy.
 """
 
-import glob
 import os
 import re
-import shlex
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.parsing.expansion import (
-    Undefined,
-    UnsupportedSyntax,
-    double_quoted,
-    escape,
-    expand,
-)
 from torchtitan_diloco.config.schema.catalog import unknown_model
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES
-from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, HUB_NAME
+from torchtitan_diloco.data.preparing.tokenizer_files import HUB_NAME
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.init import model
 from torchtitan_diloco.workflows.init.cluster.sizing import LARGE_FROM
+from torchtitan_diloco.workflows.init.cluster.sources import local_path, written_path
 from torchtitan_diloco.workflows.init.draft import Draft, Inputs
-from torchtitan_diloco.workflows.init.site_folder import PROGRAM, path_argument
-from torchtitan_diloco.workflows.init.text import format_of, use_tokenizer
+from torchtitan_diloco.workflows.init.text import use_tokenizer
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape, parameter_count
 
 RECIPE_TOKENIZER = "HuggingFaceTB/SmolLM2-135M"
 TOKENIZERS = {"llama3": "meta-llama/Llama-3.1-8B", "qwen3": "Qwen/Qwen3-8B"}
 """By family, a repository with the tokenizer that all its sizes share."""
-PUBLIC_FOLDER = "fineweb-edu"
-PUBLIC_DOWNLOAD = (
-    "hf download HuggingFaceFW/fineweb-edu --repo-type dataset --include 'sample/10BT/00[0-4]_00000.parquet' "
-    f"--local-dir {PUBLIC_FOLDER}"
-)
-"""Five of the 14 files of a sample with 10B tokens, which cover the recipe's budget."""
-PUBLIC_TOKENS = 3.5e9
 
 
 def choose_model(draft: Draft, recipe: Draft, inputs: Inputs) -> list[str]:
     """Set [model] from a flavor, a pretrained model or the recipe. Raises UserError."""
     is_folder = inputs.model is not None and _is_folder(inputs.model)
+    if inputs.hf_config and inputs.model is None:
+        return _use_config(draft, inputs.hf_config, inputs.tokenizer)
     if inputs.hf_config and not is_folder:
         raise UserError(
-            "--hf-config: describes a --model folder at the sites; give that folder, with ./ before a relative path, or "
-            "leave the option out"
+            "--hf-config: with --model, describes a folder at the sites; give that folder, with ./ before a relative path, "
+            "or leave out --model to train from scratch"
         )
     if inputs.model is None:
         draft.put("model", {"name": "llama3"} | recipe.get("model"))
+        draft.remove("model.hf_assets_repo")  # the user may choose another tokenizer
         draft.put(
             "model.flavor", recipe.get("model.flavor"), "of Llama 3, with the smaller sizes in this table"
         )
@@ -78,53 +65,12 @@ def choose_model(draft: Draft, recipe: Draft, inputs: Inputs) -> list[str]:
     return _choose_tokenizer(draft, inputs.tokenizer or bundled, TOKENIZERS[name])
 
 
-def add_corpus(draft: Draft, config: RunConfig) -> None:
-    """Set the source and the sequence length for the model of ``config``."""
+def choose_length(draft: Draft, config: RunConfig) -> None:
+    """Set the sequence length for the model of ``config``."""
     shape = approximate_shape(config)
     assert shape is not None
     seq_len = min(4096 if parameter_count(config) >= LARGE_FROM else 2048, shape.max_seq_len)
-    stem = re.sub(r"[^\w-]", "_", draft.output.stem)
-    draft.put("data.sources", [{"path": f"data/corpus-{stem}"}])
     draft.put("training.seq_len", seq_len)
-
-
-def corpus_commands(draft: Draft, inputs: Inputs) -> list[str]:
-    """Return the commands that prepare the draft's corpus."""
-    commands = []
-    if inputs.text:
-        text = inputs.text
-    elif inputs.model or draft.get("training.tokens") > PUBLIC_TOKENS:
-        text = "YOUR_TEXT"
-        draft.remarks.append(f"Corpus: replace {text} below with your files, or give --text.")
-    else:
-        text = f"{PUBLIC_FOLDER}/sample/10BT"
-        commands.append(PUBLIC_DOWNLOAD)
-    given = path_argument(_written_path(text), expand=True)
-    words = [PROGRAM, "data", "prepare", "--input", given]
-    words += ["--tokenizer", path_argument(draft.get("model.hf_assets_path"), expand=True)]
-    words += ["--seq-len", str(draft.get("training.seq_len")), "--bos", "tokenizer"]
-    if inputs.text_key != "text":
-        words += ["--text-key", shlex.quote(inputs.text_key)]
-    if form := inputs.format or _local_format(_local_path(text), inputs.text_key):
-        words += ["--format", form]
-    (source,) = draft.get("data.sources")
-    output = double_quoted(source["path"])
-    prepare = " ".join([*words, "--output", output])
-    if not inputs.shares:
-        return [*commands, prepare]
-    return [
-        *commands,
-        "# Divide at one site only, and copy that folder to the others (docs/guides/data.md#store-a-share-at-each-site).",
-        f"{PROGRAM} data divide --input {given} --output {output}",
-        "# Each site prepares the share in its [[islands]] table.",
-        f"{prepare} --share SHARE",
-    ]
-
-
-def _local_format(text: str, text_key: str) -> str | None:
-    """Return the format of a text that is also on this machine."""
-    is_here = os.path.exists(text) or any(glob.iglob(text, recursive=True))
-    return format_of(text, text_key) if is_here else None
 
 
 def _is_folder(given: str) -> bool:
@@ -137,24 +83,23 @@ def _choose_tokenizer(draft: Draft, given: str | None, default: str) -> list[str
     if given and _is_folder(given):
         return _use_tokenizer_folder(draft, given)
     name = given or default
-    files = ["tokenizer.json", "tokenizer_config.json"]
     if given:
-        folder = use_tokenizer(draft, name, None)
+        use_tokenizer(draft, name, None)
         if name.startswith("bundled:"):
             return []
-        files = [file for file in (*ASSETS, hf_config.FILE) if (folder / file).exists()]
     elif name == TOKENIZERS["llama3"]:
         draft.remarks.append(
             f"Tokenizer: {name} is gated, so request access on Hugging Face, or give --tokenizer."
         )
     draft.put("model.hf_assets_path", _site_folder(name), "the tokenizer")
-    return [shlex.join(["hf", "download", name, *files, "--local-dir", _site_folder(name)])]
+    draft.put("model.hf_assets_repo", name, "`data prepare` downloads it")
+    return []
 
 
 def _use_tokenizer_folder(draft: Draft, given: str) -> list[str]:
     """Set a tokenizer's path, and the size of the vocabulary if this machine has the tokenizer too."""
-    path = _written_path(given)
-    local = _local_path(given)
+    path = written_path(given)
+    local = local_path(given)
     if os.path.basename(path) in VOCABULARY_FILES:
         path = os.path.dirname(path) or "."
     commands = []
@@ -170,16 +115,29 @@ def _use_tokenizer_folder(draft: Draft, given: str) -> list[str]:
     return commands
 
 
+def _use_config(draft: Draft, given: str, tokenizer: str | None) -> list[str]:
+    """Train the model of a Hugging Face config from scratch, by default with the tokenizer that comes with it."""
+    shape = model.use_shape(draft, given)
+    name = tokenizer or model.tokenizer_beside(given)
+    if name is None:
+        raise UserError(f"--tokenizer: is needed, because {given} comes without one")
+    copies = _choose_tokenizer(draft, name, name)
+    if not tokenizer:
+        model.keep_vocabulary(draft, shape)
+    return copies
+
+
 def _use_repository(draft: Draft, name: str) -> list[str]:
     """Continue a model of the Hugging Face Hub, which each site downloads."""
     folder = _site_folder(name)
     _continue_model(draft, model.shape_settings(name), folder)
-    return [shlex.join(["hf", "download", name, "--local-dir", folder])]
+    draft.put("model.hf_assets_repo", name, "`data prepare` downloads it")
+    return []
 
 
 def _use_folder(draft: Draft, given: str, config_file: str | None) -> list[str]:
     """Continue the model in a folder. If only the sites have it, ``config_file`` gives its shape."""
-    path = _written_path(given)
+    path = written_path(given)
     if config_file:
         try:
             shape = hf_config.model_settings(Path(os.path.expanduser(config_file)))
@@ -187,7 +145,7 @@ def _use_folder(draft: Draft, given: str, config_file: str | None) -> list[str]:
             raise UserError(f"--hf-config: {error}") from error
         _continue_model(draft, shape, path)
         return []
-    local = _local_path(given)
+    local = local_path(given)
     if not os.path.isdir(local):
         raise UserError(
             f"--model: there is no folder {given!r} on this machine; if only the sites have it, copy its "
@@ -214,28 +172,6 @@ def _site_folder(repository: str) -> str:
 
 def _copy_here(folder: str) -> str:
     return f"# Copy the folder {folder} to the same path at the site."
-
-
-def _written_path(given: str) -> str:
-    """Return the path as a run's file holds it.
-
-    It stays literal if it exists here under that very name, or if a shell would do more than expand it.
-    """
-    try:
-        expand(given)
-    except UnsupportedSyntax:
-        return escape(given)
-    except Undefined:
-        pass  # the sites may define it
-    return escape(given) if os.path.exists(given) else given
-
-
-def _local_path(given: str) -> str:
-    """Return what the path means on this machine; "" if it needs a variable or a user that is unknown here."""
-    try:
-        return expand(_written_path(given))
-    except Undefined:
-        return ""
 
 
 def _is_explicit_path(given: str) -> bool:

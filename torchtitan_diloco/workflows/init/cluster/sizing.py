@@ -10,12 +10,13 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.units import duration, size, slurm_seconds
 from torchtitan_diloco.workflows.init.cluster.planner import Planner
+from torchtitan_diloco.workflows.init.cluster.sources import mark_divided
 from torchtitan_diloco.workflows.init.draft import Draft, Inputs
 from torchtitan_diloco.workflows.plan.estimate import estimate
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
 from torchtitan_diloco.workflows.plan.resources import gpu_capacity, gpu_memory
 from torchtitan_diloco.workflows.plan.scenario import Scenario, is_fabric_bound
-from torchtitan_diloco.workflows.plan.storage import SHARE_MARGIN, propose_shares, storage
+from torchtitan_diloco.workflows.plan.storage import SHARE_MARGIN, by_island, propose_shares, storage
 from torchtitan_diloco.workflows.plan.timing import ample_interval
 
 TOKENS_PER_PARAMETER = 20
@@ -115,6 +116,7 @@ def fitted_to_sites(draft: Draft, planner: Planner, inputs: Inputs) -> Draft:
             best = larger
     _choose_schedule(best, planner.scenario(best))
     if inputs.shares:
+        mark_divided(best)
         _add_shares(best, planner, inputs)
     _fit_quotas(best, planner.scenario(best))
     _shorten_jobs(best, planner.scenario(best))
@@ -205,10 +207,10 @@ def _warmup_steps(steps: int, parameters: int) -> int:
 def _add_shares(draft: Draft, planner: Planner, inputs: Inputs) -> None:
     """Write the shares that `plan` proposes into the [[islands]] tables. Raises UserError."""
     scenario = planner.scenario(draft)
-    (source,) = draft.get("data.sources")
-    proposals = propose_shares(scenario, estimate(scenario), inputs.queued)
+    proposals = by_island(propose_shares(scenario, estimate(scenario), inputs.queued)).values()
+    draft.remove("data.share")
     for each in proposals:
-        draft.put_for_island(each.island, "data.sources", [source | {"share": each.share}])
+        draft.put_for_island(each.island, "data.share", each.share)
     listed = ", ".join(
         f"{site} {size(each.bytes)}" for site, each in zip(inputs.sites, proposals, strict=True)
     )
@@ -232,11 +234,10 @@ def _fit_quotas(draft: Draft, scenario: Scenario) -> None:
             draft.remarks.append(
                 f"Disk: {predicted.site} keeps no milestones, for its quota. Rollbacks use the hub's."
             )
-        (source,) = draft.get("data.sources")
-        if not source["path"].startswith(SCRATCH):
-            own = (one for table in draft.get("islands") for one in table.get("data", {}).get("sources", ()))
-            for table in (source, *own):
-                table["path"] = SCRATCH + table["path"]
+        sources = draft.get("data.sources")
+        if not sources[0]["path"].startswith(SCRATCH):
+            for source in sources:
+                source["path"] = SCRATCH + source["path"]
             draft.remarks.append(
                 f"Disk: the corpus is in $SCRATCH, for the quota at {predicted.site}. Check when that is purged."
             )

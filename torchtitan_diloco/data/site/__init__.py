@@ -1,0 +1,1 @@
+"""Make a site's corpora from the ``[[data.sources]]`` of a run's file."""
