@@ -101,15 +101,7 @@ def prepare(
 ) -> dict[str, str]:
     """Make one island's data as ``torchtitan-diloco data prepare FILE`` does, and return each source's digest by its path.
 
-    Args:
-        file: The run's TOML file.
-        overrides: Settings that win over the file.
-        island: The island's id, which is needed if the islands read different data.
-        jobs: Tokenizer processes. By default, one per core.
-        quiet: Print only warnings.
-
-    Raises:
-        UserError: A setting or an input is wrong, or a download has failed. The next call resumes.
+    ``island`` and ``jobs`` are that command's options, and the other arguments are those of ``train``. Raises UserError.
     """
     arguments = {"file": file, "settings": as_arguments(overrides or {}), "island": island, "jobs": jobs}
     digests: dict[str, str] = call("prepare", arguments, quiet=quiet)[0]

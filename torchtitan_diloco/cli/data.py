@@ -78,10 +78,9 @@ _OF_A_FILE = ("file", "island", "site", "submit")
 
 @dataclass(kw_only=True, slots=True)
 class Prepare:
-    """Make a site's data from the run's file, or tokenize one input and pack it into a corpus folder.
+    """Make a site's data from the run's file, or one corpus from options.
 
-    With FILE, the command downloads, prepares and verifies all that one island reads, with the run's tokenizer and options.
-    The tasks of a Slurm array divide that work. Any setting of FILE can be overridden with --section.key value.
+    With FILE, it downloads, prepares and verifies all that one island reads. The tasks of a Slurm array divide that work.
 
     Without FILE, it needs --input, --tokenizer, --seq-len and --output. A file of code or Markdown is one document, and in
     other text, blank lines separate the documents. A JSONL file has one document per line, and a table has one per row.
@@ -93,9 +92,7 @@ class Prepare:
     """The run's TOML file."""
     island: Annotated[int | None, shown("N", "the only island, or the only one at --site"), ISLAND_ID] = None
     """With FILE, the island whose data to make."""
-    site: Annotated[
-        str | None, shown("SITE", "the island's site in [[islands]], or detected from the hostname")
-    ] = None
+    site: Annotated[str | None, shown("SITE", "as for `slurm submit`")] = None
     """With FILE, the name of the cluster's site profile."""
     submit: tyro.conf.FlagCreatePairsOff[bool] = False
     """With FILE, only download here, and leave the rest to a Slurm job, for which `slurm submit` makes the chain wait."""

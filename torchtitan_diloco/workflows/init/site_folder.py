@@ -123,7 +123,11 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
 
 def needs_preparing(config: RunConfig) -> bool:
     """Return whether an island makes some of its data itself. Otherwise, its jobs may be queued during a copy."""
-    return bool(config.model.hf_assets_repo) or any(source.prepare_from for source in config.data.sources)
+    inputs = (source.prepare_from for source in config.data.sources)
+    # The bundled text takes seconds, which are not worth a job.
+    return bool(config.model.hf_assets_repo) or any(
+        each and not each.startswith("bundled:") for each in inputs
+    )
 
 
 def _is_rsync(remote: str) -> bool:
