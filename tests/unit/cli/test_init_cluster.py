@@ -106,7 +106,10 @@ def test_the_small_recipe_is_what_init_writes_for_its_sites(command):
     written, recipe = (
         dict(items(load_config(folder / "llama3_150m.toml").config)) for folder in (Path(), RECIPES)
     )
-    assert {key for key in recipe if recipe[key] != written[key]} <= {"job.description", "training.steps"}
+    assert "fineweb-edu@" in written["data.sources[0].prepare_from"]
+    addresses = {"data.sources[0].prepare_from", "model.hf_assets_repo"}
+    differing = {key for key in recipe if recipe[key] != written[key]}
+    assert differing - addresses <= {"job.description", "training.steps"}
     assert recipe["training.steps"] == pytest.approx(written["training.steps"], rel=0.02)
 
 

@@ -29,7 +29,7 @@ with gzip.open(resolve("bundled:kjv"), "rt") as bible:
     ENGLISH = bible.read(4000)
 KOREAN = "".join(f"{day}일에 강물이 불어났고, 우리는 그것을 기록했다.\n" for day in range(70))
 PYTHON = Path(hf_config.__file__).read_text()[:4000]
-SMALL_RECIPES = [name for name, text in recipes().items() if 'prepare_from = "bundled:' in text]
+SMALL_RECIPES = [name for name, text in recipes().items() if "prepare_from" in text]
 
 
 @pytest.fixture(autouse=True)

@@ -167,6 +167,13 @@ def test_token_files_of_a_dataset_are_linked_into_the_parts(command, hub):
     assert len(fetched) == 2 * len(parts("data/web")) < 10
 
 
+def test_a_folder_of_whole_files_is_divided_whatever_their_types(command, hub):
+    Path("code/4.jsonl").rename("code/4.py")
+    edit('text_key = "content"', 'format = "file"')
+    command("data prepare run.toml --island 1")
+    assert sum(map(len, load_division("data/code").parts)) == 5
+
+
 def test_init_pins_the_dataset_and_divides_the_texts_of_several_files(command, hub):
     texts = "--text hf://datasets/org/web/train --text code --text $HOME/notes.jsonl --weights 3,1,0.5"
     keys = "--text-key text --text-key content --text-key text"

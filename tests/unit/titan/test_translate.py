@@ -87,6 +87,7 @@ OURS = (
 """Read by our own code."""
 UNUSED = {"job.description"}
 ELSEWHERE = (
+    "model.hf_assets_repo",
     "job.callbacks",
     "job.base",
     "job.edition",

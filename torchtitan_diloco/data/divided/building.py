@@ -63,7 +63,7 @@ Without inputs, it only compares its options with the corpus in the folder, as `
 """
 
 
-def divide(given: str, output: Path) -> Division:
+def divide(given: str, output: Path, form: Format = "auto") -> Division:
     """Divide a corpus on this machine. All its parts are made at once, unless it is text. Raises UserError."""
     root = Location.of(given).root
     if is_divided(given) or is_dataset_name(given):
@@ -93,7 +93,7 @@ def divide(given: str, output: Path) -> Division:
         kind = "tokens"
         make = partial(_link_tokens, root)
     else:
-        files = _hashed_text(given, root, output)
+        files = _hashed_text(given, root, output, form)
     division = _store(Division.of(files, kind, _INPUT), output, _INPUT)
     for number, part in enumerate(division.parts):
         if make and not part_folder(output, number).exists():
@@ -120,9 +120,9 @@ def _is_text_pattern(given: str) -> bool:
     )
 
 
-def _hashed_text(given: str, root: Path, output: Path) -> list[File]:
+def _hashed_text(given: str, root: Path, output: Path, form: Format) -> list[File]:
     progress = Stamp(output / "inputs", []).progress()
-    found = Sources.find([given], "text", _INPUT, progress=progress)
+    found = Sources.find([given], "text", _INPUT, form, progress)
     progress.finish()
     return [
         File(os.path.relpath(path, root), record.bytes, record.sha256)

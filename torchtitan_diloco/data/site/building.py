@@ -110,7 +110,7 @@ class Builder:
     def ensure_index(self, source: DataSource) -> None:
         """Divide a source's input, unless its path has an index. Equal inputs give equal indexes at all sites."""
         self.fetch(source)
-        _ensure_index(source, lambda: divide(input_of(source), Path(source.path)))
+        _ensure_index(source, partial(divide, input_of(source), Path(source.path), source.format or "auto"))
 
     def _prepare_parts(self, source: DataSource) -> None:
         output = Path(source.path)

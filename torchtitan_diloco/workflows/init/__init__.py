@@ -35,7 +35,7 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
             "--text: is needed with the options that describe a text or a model; give your text, or bundled:kjv, "
             "or --sites for a run on clusters"
         )
-    if not draft.get("data.sources", [{}])[0].get("prepare_from", "").startswith("bundled:"):
+    if "prepare_from" not in draft.get("data.sources", [{}])[0]:
         raise UserError(
             f'--text: the recipe "{name}" does not tokenize text on first use; choose one that does, such as '
             "quickstart, or leave out --text and name your data in the file"

@@ -39,7 +39,6 @@ def choose_model(draft: Draft, recipe: Draft, inputs: Inputs) -> list[str]:
         )
     if inputs.model is None:
         draft.put("model", {"name": "llama3"} | recipe.get("model"))
-        draft.remove("model.hf_assets_repo")  # the user may choose another tokenizer
         draft.put(
             "model.flavor", recipe.get("model.flavor"), "of Llama 3, with the smaller sizes in this table"
         )
