@@ -165,7 +165,7 @@ class Prepare:
         from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
         from torchtitan_diloco.workflows.run.site_data import SiteData
 
-        resolved = with_defaults_of_hub(load_config(file, overrides))
+        resolved = with_defaults_of_hub(load_config(file, overrides).with_model())
         if self.site:
             load_site(self.site, file)  # report an unknown site before selecting the island
         island = island_of(resolved.config, self._island_in(resolved.config, file), self.site).island.id
