@@ -73,7 +73,9 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     unmerged = whole.pending + sum(doubtful.values())
     is_rounding = abs(more) <= len(accounts)
     has_lost_log = any(one.log_origin or one.unconfirmed_tokens for one in run.summaries().values())
-    if hub is None or is_rounding or (more > unmerged + _unreported(run) and not has_lost_log):
+    is_inherited = more > unmerged + _unreported(run)
+    # After a purge the hub's count always applies, or the totals would jump whenever the difference is small.
+    if hub is None or ((is_rounding or is_inherited) and not has_lost_log):
         return whole
     # The rest counts once it is reported as trained, but the last reports of a lost log may never have been sent.
     # A rest above all reported work is rather what an earlier release's branch has inherited.
