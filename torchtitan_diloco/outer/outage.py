@@ -23,10 +23,12 @@ class Outage(NamedTuple):
     Attributes:
         stuck_at: The latest step at which an island has found its slot stuck.
         passed: The latest step that an island has trained while a result was overdue. The others skip to it.
+        is_ending: An island expects the pending deltas to spend the token budget, so all wait. This is not passed on.
     """
 
     stuck_at: Natural = 0
     passed: Natural = 0
+    is_ending: bool = False
 
     def is_backlog(self, due: int, step: int, interval: int) -> bool:
         """Return whether a result that was ``due`` at that step is late because of the outage, so that nobody waits for it.
@@ -38,7 +40,11 @@ class Outage(NamedTuple):
 
 def latest(outages: Iterable[Outage]) -> Outage:
     known = [Outage(), *outages]
-    return Outage(max(each.stuck_at for each in known), max(each.passed for each in known))
+    return Outage(
+        stuck_at=max(each.stuck_at for each in known),
+        passed=max(each.passed for each in known),
+        is_ending=any(each.is_ending for each in known),
+    )
 
 
 class ActivityReport(NamedTuple):

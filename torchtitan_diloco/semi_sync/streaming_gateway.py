@@ -140,7 +140,8 @@ class StreamingGateway:
         elif flight.is_empty:
             header = replace(header, steps=0, tokens=0)
         is_permanent = not (loop.data.reassigns or flight.withheld or flight.is_empty)
-        loop.token_account.send(index, slot, header.tokens, header.positions if is_permanent else None)
+        positions = header.positions if is_permanent else None
+        loop.token_account.send(index, slot, header.tokens, positions, header.version + 1)
         outgoing = OutgoingDelta(
             flight=flight,
             header=header,
@@ -168,8 +169,10 @@ class StreamingGateway:
         if not wait([flight.offered], POLL_S).done:
             return None
         flight.offered.result()  # raises the data path's error
-        is_stuck = not patient and self._is_stuck(flight)
-        trains_on = is_stuck or (not patient and self._is_backlog(flight, step))
+        outage = self.follow_outage()
+        may_train_on = not (patient or outage.is_ending)
+        is_stuck = may_train_on and self._is_stuck(flight)
+        trains_on = is_stuck or (may_train_on and self._is_backlog(outage, flight, step))
         # Short waits come first, so that short stalls have a cause too.
         timeout_s = 0.0 if trains_on else min(POLL_S, max(FIRST_POLL_S, flight.polled_s / 4))
         try:
@@ -201,18 +204,21 @@ class StreamingGateway:
         waited_s = time.monotonic() - flight.awaited_at
         return self.transport.is_cut_off or bool(self._loop.activity and self.transport.is_stuck(waited_s))
 
-    def _is_backlog(self, flight: PendingSync, step: int) -> bool:
+    def _is_backlog(self, outage: Outage, flight: PendingSync, step: int) -> bool:
         clock = self._loop.clock
         due = clock.progress(flight.apply_at)
-        return self.follow_outage().is_backlog(due, clock.progress(step), clock.every(flight.slot))
+        return outage.is_backlog(due, clock.progress(step), clock.every(flight.slot))
 
     def follow_outage(self, own: Outage | None = None) -> Outage:
         """Return the latest outage that this island or a peer knows of, including the island's ``own``."""
         activity = self._loop.activity
         if activity is None:
             return Outage()
-        activity.outage = latest([activity.outage, own or Outage(), self.transport.outage_of_peers()])
-        return activity.outage
+        is_ending = self._loop.has_trained_enough()
+        known = activity.outage._replace(is_ending=is_ending)
+        outage = latest([known, own or Outage(), self.transport.outage_of_peers()])
+        activity.outage = outage._replace(is_ending=is_ending)
+        return outage
 
     def _note_stuck(self, flight: PendingSync, step: int) -> None:
         self.follow_outage(Outage(stuck_at=self._loop.clock.progress(step)))

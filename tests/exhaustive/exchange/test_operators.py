@@ -58,6 +58,8 @@ DEFAULT_REGRESSIONS = (
     2436,  # every model of a rolled-back run is lost, and its last member has kept its saved membership
     2522,  # the run is rolled back to a checkpoint from before its first slot
     2654,  # without a budget, two islands wait for the whole interval of a ten times slower one
+    2732,  # a rollback keeps the merge of a delta whose outcome its killed sender has learned only later
+    2742,  # islands that have just joined would train far past the budget's end, which another one foresees
 )
 
 

@@ -143,7 +143,7 @@ def extend(trail: str, lineage: str) -> str:
     return (trail + lineage[:MARK])[-MARK * KEPT :]
 
 
-def _mark(entry: FragmentEntry, version: int) -> str | None:
+def mark_at(entry: FragmentEntry, version: int) -> str | None:
     """Return the lineage prefix at the current or an earlier version, or None if it is no longer kept."""
     back = entry["version"] - version
     trail = entry.get("trail") or entry["lineage"][:MARK]  # earlier formats have none
@@ -153,20 +153,20 @@ def _mark(entry: FragmentEntry, version: int) -> str | None:
 
 def has_ancestor(entry: FragmentEntry, version: int, lineage: str) -> bool:
     """Return whether a fragment's history includes this version, or is too long to tell."""
-    return not version or (version <= entry["version"] and _mark(entry, version) in (None, lineage[:MARK]))
+    return not version or (version <= entry["version"] and mark_at(entry, version) in (None, lineage[:MARK]))
 
 
 def is_proven_ancestor(entry: FragmentEntry, version: int, lineage: str) -> bool:
     """Like ``has_ancestor``, but return False if the history is too long to tell."""
-    return version <= entry["version"] and _mark(entry, version) == lineage[:MARK]
+    return version <= entry["version"] and mark_at(entry, version) == lineage[:MARK]
 
 
 def _has_diverged(mine: FragmentEntry, theirs: FragmentEntry) -> bool:
     version = min(mine["version"], theirs["version"])
     if version == 0:  # initial weights are not history
         return False
-    before = _mark(mine, version)
-    after = _mark(theirs, version)
+    before = mark_at(mine, version)
+    after = mark_at(theirs, version)
     # Treat a history too old to compare as diverged, because it may be the only copy.
     return before is None or after is None or before != after
 
@@ -207,7 +207,7 @@ def is_too_old(mine: State, theirs: State) -> bool:
 
 def _differ_at(mine: FragmentEntry, theirs: FragmentEntry, version: int) -> bool:
     """Return whether both fragments still keep the lineage of a version, and it differs."""
-    marks = {_mark(mine, version), _mark(theirs, version)}
+    marks = {mark_at(mine, version), mark_at(theirs, version)}
     return len(marks) == 2 and None not in marks
 
 
@@ -268,7 +268,7 @@ def fork_between(mine: State, theirs: State) -> Fork | None:
         version = min(a["version"], b["version"])
         while version and _differ_at(a, b, version):
             version -= 1
-        if takeover and None in (_mark(a, version), _mark(b, version)):
+        if takeover and None in (mark_at(a, version), mark_at(b, version)):
             version = min(version, takeover.versions[index])
         versions.append(version)
     if sum(versions) == turn_of(mine):

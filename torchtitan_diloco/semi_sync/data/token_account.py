@@ -15,7 +15,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from torchtitan_diloco.observe.token_counts import CAUSES, Cause, TokenCounts
-from torchtitan_diloco.outer.history.lineage import MARK, has_ancestor, is_proven_ancestor
+from torchtitan_diloco.outer.history.lineage import MARK, has_ancestor, is_proven_ancestor, mark_at
 from torchtitan_diloco.outer.history.rollback import since
 from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.state import OuterState
@@ -31,10 +31,16 @@ HISTORY = 16  # merges remembered per fragment
 
 
 class Delta(Struct, array_like=True):
-    """A delta whose outcome is unknown. ``reach`` is a data position that the run commits if and only if it is merged."""
+    """A delta whose outcome is unknown.
+
+    Attributes:
+        reach: A data position that the run commits if and only if the delta is merged.
+        version: The fragment's version that would merge it, unless the hub schedules the slots.
+    """
 
     tokens: int
     reach: tuple[str, int] | None = None
+    version: int | None = None
 
 
 class MergeTotal(Struct, array_like=True):
@@ -134,14 +140,21 @@ class TokenAccount:
         self._stored.trained += tokens
         self._write()
 
-    def send(self, index: int, number: int, tokens: int, positions: Mapping[str, int] | None = None) -> None:
+    def send(
+        self,
+        index: int,
+        number: int,
+        tokens: int,
+        positions: Mapping[str, int] | None = None,
+        version: int | None = None,
+    ) -> None:
         """Record a delta before it leaves. Give its data ``positions`` if no other island can commit them."""
         reach = min((positions or {}).items(), default=None)
         # The merge of another fragment's delta from the same or a later step would commit the position as well.
         for delta in (delta for fragment in self.fragments for delta in fragment.sent.values()):
             delta.reach = delta.reach if reach is None else None
         repeats_position = reach == self._reach
-        self.fragments[index].sent[number] = Delta(tokens, None if repeats_position else reach)
+        self.fragments[index].sent[number] = Delta(tokens, None if repeats_position else reach, version)
         self._reach = reach or self._reach
         self._changed = True
         self._write()
@@ -262,6 +275,7 @@ class TokenAccount:
         undone = [fragment.undone or [] for fragment in self.fragments]
         self.follow(outer)
         counted = []
+        entries = outer.describe()["fragments"]
         for index, (fragment, state) in enumerate(zip(self.fragments, outer.states, strict=True)):
             for number, delta in sorted(fragment.sent.items()):
                 discount = 1.0
@@ -276,11 +290,14 @@ class TokenAccount:
                     name, end = delta.reach or ("", 1)
                     merged = number < outer.slot and outer.committed_positions().get(name, 0) >= end
                 if number < before:
-                    self.settle(index, number, merged, state.version, state.lineage, discount)
+                    # A rollback may undo the later versions, and keep the one that has merged the delta.
+                    version = min(delta.version or state.version, state.version)
+                    lineage = mark_at(entries[index], version) or ""
+                    self.settle(index, number, merged, version, lineage, discount)
                     if merged:
                         counted.append(number)
         # This comes last, because a run that repeats itself bit for bit would otherwise count a delta twice.
-        for index, entry in enumerate(outer.describe()["fragments"]):
+        for index, entry in enumerate(entries):
             self._redo(index, undone[index], entry)
         return counted
 
