@@ -34,8 +34,8 @@ FAULTS = {
     "save is not awaited": ("island.staging", "if self._pinned:", "if False:"),
     "save ignores the training stream": (
         "island.staging",
-        "local(copy).copy_",
-        "with torch.Stream(): local(copy).copy_",
+        "local_shard(copy).copy_",
+        "with torch.Stream(): local_shard(copy).copy_",
     ),
 }
 Run = Callable[..., list[Any]]

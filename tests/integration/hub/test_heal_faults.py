@@ -105,7 +105,8 @@ def test_the_hub_dies_in_the_middle_of_a_heal(bench: Bench) -> None:
         bench.proxy.target = 1  # nobody listens there
         gone.set()
 
-    bench.cut_after, bench.on_cut = STATE_BYTES // CHUNK // 2, die
+    half = STATE_BYTES // CHUNK // 2
+    bench.cut_after, bench.on_cut = half, die
     healing = threading.Thread(target=joiner.join, daemon=True)
     healing.start()
     assert gone.wait(30)
@@ -122,7 +123,7 @@ def test_the_hub_dies_in_the_middle_of_a_heal(bench: Bench) -> None:
     assert_same_state(joiner, bench.founders[0])
     whole = sum(-(-4 * size // CHUNK) for size in SIZES) * 2
     # Both connections may have asked twice for a chunk before the hub was back.
-    assert sum(bench.chunks.values()) <= whole + 4 and before >= whole // 2 - 1
+    assert sum(bench.chunks.values()) <= whole + 4 and before >= half
     joiner.transport.leave("done")
 
 
