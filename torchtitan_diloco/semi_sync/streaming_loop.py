@@ -188,16 +188,22 @@ class StreamingLoop:
         fragment = loop.clock.fragment_of(slot)
         if self.withdrawn or any(flight.fragment == fragment for flight in loop.flights):
             return False
-        # Slots that an outage has delayed take no more memory than the others, because they do not all open at once.
-        usual = slots_in_flight(loop.setup.config.overlap, len(loop.fragments), loop.own_interval(slot))
-        is_overdue = loop.trains_through_faults and any(flight.overdue for flight in loop.flights)
-        deltas = sum(not flight.is_empty for flight in loop.flights)
-        if is_overdue and deltas >= usual and not self.is_passed(slot, step):
+        if loop.trains_through_faults and self._must_queue(slot, step):
             return False
         if loop.flights and not loop.data.may_send_ahead(loop.outer):
             return False
         self.withdrawn = loop.group.any(loop.setup.drain.is_set(exchange=True))
         return not self.withdrawn
+
+    def _must_queue(self, slot: int, step: int) -> bool:
+        """Return whether a slot that an outage has delayed must follow the deltas in flight."""
+        loop = self._loop
+        deltas = sum(not flight.is_empty for flight in loop.flights)
+        if not (deltas and any(flight.overdue for flight in loop.flights)):
+            return False
+        # Each delta takes memory. One that spends the budget could also make an empty slot its fragment's last.
+        usual = slots_in_flight(loop.setup.config.overlap, len(loop.fragments), loop.own_interval(slot))
+        return deltas >= usual or self.is_passed(slot, step)
 
     def is_passed(self, slot: int, step: int) -> bool:
         """Return whether an outage has taken the island so far past a slot that the fragment's next one is nearer.
