@@ -36,6 +36,7 @@ logger = logging.getLogger(__name__)
 
 REJECTED = "was an outlier or not finite"
 FIRST_POLL_S = 0.1
+EMPTY_SLOTS_S = 1.0  # how long an island waits for the empty slots of a backlog, between two steps
 REMIND_S = 60.0  # seconds between warnings during an outage
 
 Subtract = Callable[[torch.Tensor], PseudoGradient]
@@ -116,6 +117,7 @@ class StreamingGateway:
         self._setup = loop.setup
         self._session = session
         self._reminded = -math.inf  # monotonic time of the last warning about an overdue result
+        self._first_poll = (0, 0.0)  # the step after which the island has last polled, and when it began to
 
     @property
     def transport(self) -> Transport:
@@ -205,6 +207,11 @@ class StreamingGateway:
         return self.transport.is_cut_off or bool(self._loop.activity and self.transport.is_stuck(waited_s))
 
     def _is_backlog(self, outage: Outage, flight: PendingSync, step: int) -> bool:
+        if self._first_poll[0] != step:
+            self._first_poll = step, time.monotonic()
+        # An empty slot takes only a round trip, and no delta is merged before all of them have passed.
+        if flight.is_empty and time.monotonic() - self._first_poll[1] < EMPTY_SLOTS_S:
+            return False
         clock = self._loop.clock
         due = clock.progress(flight.apply_at)
         return outage.is_backlog(due, clock.progress(step), clock.every(flight.slot))

@@ -60,6 +60,8 @@ DEFAULT_REGRESSIONS = (
     2654,  # without a budget, two islands wait for the whole interval of a ten times slower one
     2732,  # a rollback keeps the merge of a delta whose outcome its killed sender has learned only later
     2742,  # islands that have just joined would train far past the budget's end, which another one foresees
+    2774,  # a delta that carries an outage spends the budget, while the next fragment's slot has been passed
+    2780,  # a rollback undoes a delta that has carried an outage, in an account that remembers only some merges
 )
 
 

@@ -194,13 +194,13 @@ class TokenAccount:
 
     @staticmethod
     def _remember(fragment: FragmentAccount, latest: MergeTotal) -> None:
-        """Thin out the history, so that the gaps grow with their age."""
+        """Thin out the history, so that the gaps grow with their age. Their tokens bound the error of an estimate."""
         history = fragment.history
         history.append(latest)
 
         def relative_gap_without(i: int) -> float:
-            age = max(1, latest.version - history[i].version)
-            return (history[i + 1].version - history[i - 1].version) / age
+            age = max(1, latest.merged - history[i].merged)
+            return (history[i + 1].merged - history[i - 1].merged) / age
 
         if len(history) > HISTORY:
             inner_entries = range(1, len(history) - 1)
