@@ -182,3 +182,13 @@ def test_a_predecessor_that_wakes_does_not_displace_its_successor(tmp_path, wake
         assert min(run.merged_at.values()) > run.clock.now - 1.5 * EVERY
         assert run.times.longest_pause(healthy, began) <= PAUSE_S
         run.require_one_history()
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_empty_slots_do_not_hide_closed_payload_ports(tmp_path, shape):
+    with training(tmp_path, shape, step_s=(1.0, 1.0), unmerged_timeout_s=200.0) as run:
+        run.network.closed_ports[1] = 1
+        run.clock.run(450)
+        assert sum(site.is_running for site in run.sites) == 1
+        assert "island.unmerged_timeout_s" in run.log[-1]
+        assert max(run.merged_at.values()) > run.clock.now - 1.5 * EVERY

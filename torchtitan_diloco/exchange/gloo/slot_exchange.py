@@ -92,6 +92,7 @@ class SlotExchange:
         self.confirming = False
         self.blocked_s = 0.0
         self.unmerged_timeout_s = 0.0
+        self._failed_s = 0.0  # the part of ``blocked_s`` up to the latest failed slot
         self._blocked_at: float | None = None
         self._members: tuple[Member, ...] = ()
         self._wait: _Wait | None = None
@@ -252,7 +253,7 @@ class SlotExchange:
         is_anyone_healing = any(note and note.is_downloading for note in notes)
         if members != self._members or is_anyone_healing:
             self._members = members
-            self.blocked_s = 0.0
+            self.blocked_s = self._failed_s = 0.0
         # A slot's first transfer may take as long as it needs, because gloo times out if it stops advancing.
         is_blocked = waited is not None and (waited[0].phase is Phase.HEADERS or waited[0].broken)
         self._blocked_at = now if is_blocked else None
@@ -307,8 +308,12 @@ class SlotExchange:
     def _finish(self, outcome: Outcome) -> None:
         self.waiting = None
         self._connection.links.watch(())
-        if outcome.status != "failed" or outcome.empty:
-            self.blocked_s = 0.0
+        if outcome.empty:  # it needs no transfer, so it does not show that one would succeed again
+            self.blocked_s = self._failed_s
+        elif outcome.status == "failed":
+            self._failed_s = self.blocked_s
+        else:
+            self.blocked_s = self._failed_s = 0.0
         self.data_plane.settled(outcome.slot)
         if outcome.status in ("failed", "withdrawn"):
             self.data_plane.failed(outcome.slot)
