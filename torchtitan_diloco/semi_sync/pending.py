@@ -91,9 +91,8 @@ class PendingSync:
     @property
     def snapshot(self) -> OverdueSnapshot | None:
         """The state since which the result keeps the island's progress; None if it keeps none."""
-        if (
-            self.is_empty
-        ):  # its values are those of ``anchor``, which the ranks fetch only if there is a result
+        if self.is_empty:
+            # Its values are those of ``anchor``, which the ranks fetch only if there is a result.
             return OverdueSnapshot({}, steps=0, tokens=0)
         return self.sent or self.overdue
 

@@ -270,6 +270,8 @@ class StreamingGateway:
         state = self._session.state.states[flight.fragment]
         if flight.withheld:
             outcome = self._session.guard.with_withheld(outcome)
+        elif flight.is_empty and outcome.empty:
+            outcome = replace(outcome, reason="a later slot carries the steps of the outage")
         trace_round(
             setup.trace,
             setup.config.method,

@@ -164,10 +164,13 @@ class StreamingLoop:
             return outage.passed, loop.activity.step_s if loop.activity.take_stall() else 0.0
 
         passed, stalled_step_s = self._calls.ask(follow)
-        reached = loop.clock.own_step(passed)
+        reached = max(step, loop.clock.own_step(passed))
+        # A slower island skips a few steps after each of its own, which is not worth a warning.
+        if reached - step > loop.own_interval(loop.next_slot):
+            log_skipped_steps(loop.setup, step, reached, "the other islands have trained on during an outage")
         if stalled_step_s:
             reason = "it stalled while the other islands were training"
-            reached = max(reached, self._entry.skip_ahead(step, stalled_step_s, reason))
+            reached = self._entry.skip_ahead(reached, stalled_step_s, reason)
         return self._skip_to(step, reached) if reached > step else step
 
     def _skip_to(self, step: int, reached: int) -> int:
@@ -291,7 +294,7 @@ class StreamingLoop:
         """Account for an outcome that the weights have followed, and reset the island if its delta was unusable."""
         loop = self._loop
         # Only a slot that had work to merge counts towards semi_sync.max_failed_slots.
-        had_work = loop.counters.steps[flight.fragment] > 0 and not (flight.withheld or flight.is_empty)
+        had_work = loop.counters.steps[flight.fragment] > 0 and not flight.withheld
         rejected = self._is_rejected(outcome)
         if outcome.status == "committed":
             self._account_for_commit(flight, outcome)
@@ -311,7 +314,11 @@ class StreamingLoop:
         # Both of these can end the job, so they follow the record.
         if rejected:
             self._corrections.reset_rejected()
-        loop.failure_limit.record(failed=had_work and outcome.status == "failed", reason=outcome.reason)
+        has_failed = outcome.status == "failed"
+        if not (
+            flight.is_empty and has_failed
+        ):  # these follow every slow failure, and must not end the series
+            loop.failure_limit.record(failed=had_work and has_failed, reason=outcome.reason)
 
     def _account_for_commit(self, flight: PendingSync, outcome: Outcome) -> None:
         """Count the tokens that a committed slot has lost, and follow what it has decided."""

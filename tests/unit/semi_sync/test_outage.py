@@ -1,5 +1,6 @@
 """Islands keep training during a coordinator outage, and keep that progress afterwards."""
 
+import logging
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -11,8 +12,10 @@ import torch
 from tests.golden.turns import TurnsTransport
 from tests.helpers.restored_islands import BOTH, Learner, network, together
 from torchtitan_diloco.config.schema.diloco import CodecConfig, OuterConfig, SemiSyncConfig
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Joined, Outcome
-from torchtitan_diloco.outer.outcome import Receipt, Receipts
+from torchtitan_diloco.outer.outage import Outage
+from torchtitan_diloco.outer.outcome import IDLE, Receipt, Receipts
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
 
@@ -43,6 +46,7 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Hub:
 
     monkeypatch.setattr(TurnsTransport, "result", answer)
     monkeypatch.setattr(TurnsTransport, "is_cut_off", property(lambda _: hub.away), raising=False)
+    monkeypatch.setattr(TurnsTransport, "fastest_peer", lambda *_: None)
     return hub
 
 
@@ -239,3 +243,86 @@ def test_weights_that_are_not_finite_are_thrown_away_though_a_result_is_overdue(
         assert torch.equal(a.outer.states[fragment].anchor, b.outer.states[fragment].anchor)
         assert torch.isfinite(a.outer.states[fragment].anchor).all()
         assert torch.isfinite(torch.tensor(values(a, fragment)))
+
+
+PACED = SemiSyncConfig(sync_every=4, num_islands=2, outer=MEAN, keep_pace=True)
+
+
+def ahead_after_outage(hub: Hub, folder: Path, config: SemiSyncConfig = PACED) -> list[Learner]:
+    """Return islands at steps 10 and 7. Slot 0 has led to 8, and island 0 has yet to apply that and to send slot 1."""
+    train, (a, b) = founded(folder, config)
+    train(3)
+    hub.away = True
+    together(a.turns, partial(a.train, 10), partial(b.train, 4))
+    hub.away = False
+    together(b.turns, partial(b.train, 7))
+    return [a, b]
+
+
+@pytest.mark.parametrize("codec", [CodecConfig(), CodecConfig(wire="bf16", error_feedback=True)])
+def test_an_empty_sync_keeps_all_progress_on_top_of_another_island_s_delta(codec, hub, tmp_path):
+    a, b = ahead_after_outage(hub, tmp_path, replace(PACED, codec=codec))
+    together(a.turns, partial(a.train, 11), partial(b.train, 8))
+    assert [flight.is_empty for flight in a.method.loop.flights] == [True]
+    assert [values(a), values(b)] == [8.0 + 7, 8.0 + 4 * 3]
+    together(a.turns, partial(a.train, 12))
+    assert values(a) == 20.0 + 8 and a.method.loop.counters.steps == [8]
+    together(a.turns, partial(b.train, 12))
+    together(a.turns, partial(a.train, 13))
+    merged = [(each["participants"], each["tokens"]) for each in a.events("round")]
+    assert merged == [([0, 1], 80), ([1], 40), ([0, 1], 120)], "every step is merged once"
+    assert values(b) == pytest.approx(20 + (8 * 8 + 4 * 12) / 12, abs=0.05)
+    assert values(a) == pytest.approx(values(b) + 1)
+    assert not a.method.loop.token_account.counts().lost
+
+
+@pytest.mark.parametrize("is_overdue", [True, False])
+def test_a_heal_that_fetches_the_result_of_an_empty_sync_keeps_all_progress(
+    is_overdue, hub, tmp_path, monkeypatch
+):
+    a, b = ahead_after_outage(hub, tmp_path)
+    together(a.turns, partial(a.train, 11), partial(b.train, 8))
+    monkeypatch.setattr(TurnsTransport, "outage_of_peers", lambda _: Outage(passed=12))
+    if not is_overdue:  # as if the first poll had found the island behind
+        a.method.loop.flights[0].overdue = None
+    hub.forgets = True
+    together(a.turns, partial(a.train, 12))
+    assert a.events("heal") and values(a) == 20.0 + 8
+    assert not a.method.loop.token_account.counts().lost
+
+
+@pytest.mark.parametrize("peer_step, expected", [(7, 8.0 + 7), (8, 20.0 + 7)], ids=["withdrawn", "committed"])
+def test_a_stop_during_an_empty_sync_keeps_all_progress(peer_step, expected, hub, tmp_path):
+    a, b = ahead_after_outage(hub, tmp_path)
+    together(a.turns, partial(a.train, 11), partial(b.train, peer_step))
+    a.method.setup.trace.step = a.step
+    together(a.turns, a.method.pause)
+    assert values(a) == expected and a.method.loop.counters.steps == [7]
+    assert not a.method.loop.flights and a.method.next_slot == a.outer.slot
+
+
+def test_an_outage_s_empty_slots_and_skipped_steps_are_explained(hub, tmp_path, monkeypatch, caplog):
+    caplog.set_level(logging.INFO)
+    a, b = ahead_after_outage(hub, tmp_path)
+    monkeypatch.setattr(TurnsTransport, "outage_of_peers", lambda _: Outage(passed=13))
+    together(a.turns, partial(a.train, 20), partial(b.train, 20))
+    assert "island 1 skips steps 9 to 13" in caplog.text
+    assert "slot 1 has nothing to merge: a later slot carries" in caplog.text
+
+
+def test_empty_slots_do_not_end_a_series_of_failed_ones(hub, tmp_path, monkeypatch):
+    learner = Learner(0, tmp_path, network(), config=replace(PACED, num_islands=1, max_failed_slots=2))
+    learner.join()
+
+    def fail_slowly(_: TurnsTransport, slot: int, timeout_s: float) -> Outcome | None:
+        (flight,) = learner.method.loop.flights
+        if flight.is_empty:
+            return Outcome(slot, "failed", **IDLE._asdict())
+        is_over = learner.step >= flight.apply_at + 7
+        return Outcome(slot, "failed", reason="timed out") if is_over else None
+
+    monkeypatch.setattr(TurnsTransport, "offer", lambda *_: None)
+    monkeypatch.setattr(TurnsTransport, "result", fail_slowly)
+    monkeypatch.setattr(TurnsTransport, "is_stuck", lambda *_: True)
+    with pytest.raises(UserError, match="max_failed_slots"):
+        learner.train(40)

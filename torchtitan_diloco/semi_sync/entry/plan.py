@@ -87,7 +87,7 @@ def find_change(
         is_next_version = outer.states[flight.fragment].version == flight.version + 1
         if diverged or not is_next_version:
             return False
-        if flight.overdue:  # the steps of a whole outage are at stake
+        if flight.overdue or flight.is_empty:  # the steps of a whole outage are at stake
             return True
         # If the delta was left out, the island has fallen behind. It gives up the few later steps too, and catches up.
         return flight.sent is not None and flight.slot in counted and not restart_all
