@@ -23,8 +23,12 @@ def train(
     islands: list[dict],
     released_model: bool = False,
     stop_after: int = 0,
+    empty_slots: tuple[int, ...] = (),
 ) -> dict:
-    """Train as one rank of an island. Each island has "ranks", a rendezvous "port" and "overrides"."""
+    """Train as one rank of an island. Each island has "ranks", a rendezvous "port" and "overrides".
+
+    Island 0 takes part in the ``empty_slots`` without a delta, as after an outage.
+    """
     places = [(number, rank) for number, island in enumerate(islands) for rank in range(island["ranks"])]
     number, rank = places[int(os.environ["RANK"])]
     island = islands[number]
@@ -42,6 +46,8 @@ def train(
         with contextlib.closing(trainer_config(loaded).build()) as trainer:
             if stop_after:
                 stop_with_landed_slots(trainer, stop_after)
+            if empty_slots and number == 0:
+                trainer.method.syncs.is_passed = lambda slot, step: slot in empty_slots
             trainer.train()
     return {"finished": trainer.finished}
 

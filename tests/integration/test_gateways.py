@@ -167,6 +167,20 @@ def test_the_adaptive_step_has_the_same_bits_with_gateways_and_after_a_resume(ru
 
 
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
+def test_empty_syncs_that_commit_have_the_same_bits_with_gateways(runs, transport):
+    settings = f"{STREAMING} {FEEDBACK} --semi_sync.apply rebase --semi_sync.optimizer_state.exp_avg_sq 1"
+    settings += " --data.assignment shards"  # otherwise an island that stalls under load changes the result
+    for gateways in (1, 2):
+        runs.add(f"g{gateways}", transport, settings, (2, gateways, ""), (1, 1, ""))
+        runs.cases[f"g{gateways}"]["empty_slots"] = (0, 1)
+    runs.train()
+    merged = [event["participants"] for event in events(runs.island("g2"), "round")]
+    assert merged[:4] == [[1], [1], [0, 1], [0, 1]]
+    for number in (0, 1):
+        assert_same_outer_state(runs.island("g1", number), runs.island("g2", number), 8)
+
+
+@pytest.mark.parametrize("transport", ["gloo", "hub"])
 def test_rebasing_has_the_same_bits_with_gateways_and_a_stop_between_sends_and_results(runs, transport):
     settings = f"--semi_sync.fragments 2 --semi_sync.overlap 3 --semi_sync.apply rebase {FEEDBACK}"
     runs.add("one", transport, settings, (2, 1, ""), (1, 1, ""))
