@@ -18,6 +18,8 @@ MARGIN = 1.25
 """A task that takes up to this many times as long as usual counts as progress."""
 FIRST_TASK_S = 60.0
 """Takes the place of the usual duration before there is one. The first step compiles the model."""
+LONG_STALL_S = 30.0
+"""After a stall of this length, the island gives its peers new time to end theirs. See ``is_hung``."""
 
 
 class Activity:
@@ -34,6 +36,7 @@ class Activity:
     def __init__(self) -> None:
         self._durations: dict[Task, deque[float]] = defaultdict(partial(deque, maxlen=TIMED_TASKS))
         self._busy_until = time.monotonic()
+        self._steady_since = time.monotonic()
         self._has_stalled = False
         self._is_late = False
         self.outage = Outage()
@@ -59,6 +62,8 @@ class Activity:
     def mark(self, busy_s: float = 0.0) -> None:
         """Record that the training loop is alive, and expects to be busy for ``busy_s`` seconds."""
         self._has_stalled |= self.idle_s >= STUCK_S
+        if self.idle_s >= LONG_STALL_S:
+            self._steady_since = time.monotonic()
         self._busy_until = time.monotonic() + busy_s
 
     def take_stall(self) -> bool:
@@ -90,4 +95,6 @@ class Activity:
         return time.monotonic() - self.excluded_at
 
     def report(self) -> ActivityReport:
-        return ActivityReport(self.idle_s, self.interval * self.step_s, self.outage)
+        idle_s = self.idle_s
+        steady_s = 0.0 if idle_s >= LONG_STALL_S else time.monotonic() - self._steady_since
+        return ActivityReport(idle_s, self.interval * self.step_s, steady_s, self.outage)

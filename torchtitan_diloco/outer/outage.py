@@ -47,14 +47,22 @@ class ActivityReport(NamedTuple):
     Attributes:
         idle_s: Seconds since it was last making progress.
         interval_s: Its usual time for the steps of a sync interval, or 0 before its first step.
+        steady_s: Seconds since its latest long stall, or 0 during one.
     """
 
     idle_s: float
     interval_s: float
+    steady_s: float
     outage: Outage
 
 
 def is_hung(idle_s: float, waiting: Iterable[ActivityReport], heartbeat_timeout_s: float) -> bool:
-    """Return whether the islands that are ``waiting`` for a header go on without its sender."""
-    intervals_s = [report.interval_s for report in waiting if report.interval_s]
-    return bool(intervals_s) and idle_s >= max(heartbeat_timeout_s, HUNG_INTERVALS * min(intervals_s))
+    """Return whether the islands that are ``waiting`` for a header go on without its sender.
+
+    Islands validate, save and compile at the same steps, so a stall counts only from the end of the waiting island's own.
+    """
+    return any(
+        min(idle_s, report.steady_s) >= max(heartbeat_timeout_s, HUNG_INTERVALS * report.interval_s)
+        for report in waiting
+        if report.interval_s
+    )

@@ -192,3 +192,15 @@ def test_empty_slots_do_not_hide_closed_payload_ports(tmp_path, shape):
         assert sum(site.is_running for site in run.sites) == 1
         assert "island.unmerged_timeout_s" in run.log[-1]
         assert max(run.merged_at.values()) > run.clock.now - 1.5 * EVERY
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_pause_that_all_islands_take_is_no_hang_of_the_last_to_end_it(tmp_path, shape):
+    """They validate, save or compile at the same step."""
+    with training(tmp_path, shape, step_s=(1.0, 1.0)) as run:
+        for site, seconds in zip(run.sites, (100, 125), strict=True):
+            run.hang(site, seconds)
+        run.clock.run(180)
+        loop = run.sites[1].method.loop
+        assert loop.session.rejoins == 0 and not loop.token_account.counts().lost
+        assert run.merged_at[1] > run.clock.now - 1.5 * EVERY

@@ -106,3 +106,11 @@ def test_a_restarted_island_joins_at_once_and_its_predecessor_cannot_displace_it
         assert site.jobs == 2 and times.first_after(site, started) - started <= REJOIN_S
         assert search.history.since(search.clock.now - 1.5 * EVERY)[0, 2]
         search.require_sound_history()
+
+
+def test_a_pause_that_all_islands_take_is_no_hang_of_the_last_to_end_it(tmp_path):
+    with training(tmp_path, "README") as (search, _):
+        for site, seconds in zip(search.sites, (100, 100, 125), strict=True):
+            search.hang(site, seconds)
+        search.clock.run(180)
+        assert not search.sites[2].method.loop.token_account.counts().lost
