@@ -10,7 +10,7 @@ import sys
 import time
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -289,7 +289,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             setup.feed.on_mixture = lambda weights: self.trace.event("mixture", weights=weights)
             setup.feed.batches_per_step = batches_per_step(self)
         if self.config.validator.enable:
-            self.validator.connect(partial(self._global_model, setup), last_step, self.group, self.drain)
+            self.validator.connect(partial(self._validating, setup), last_step, self.group, self.drain)
             if isinstance(setup.feed, CorpusDataLoader):
                 self.validator.weights = setup.feed.mixture
 
@@ -523,6 +523,15 @@ class DiLoCoTrainer(GraphSafeTrainer):
     def _global_model(self, setup: semi_sync.Setup, reach: float = 0.0) -> AbstractContextManager[None]:
         self.checkpointer.maybe_wait_for_staging()  # an asynchronous save may still be reading the local parameters
         return global_model(self.method, setup, reach)
+
+    @contextmanager
+    def _validating(self, setup: semi_sync.Setup) -> Iterator[None]:
+        """Hold the global model. Peers that do not keep pace wait for a slow validation as they do for a slow step."""
+        awaited: AbstractContextManager[None] = nullcontext()
+        if isinstance(self.method, OuterLoop) and not setup.config.keep_pace:
+            awaited = self.method.loop.busy_with("validation")
+        with awaited, self._global_model(setup):
+            yield
 
     def _heartbeat(self) -> None:
         """Show the island's watchdog and the hub that the loop is making progress between two steps."""

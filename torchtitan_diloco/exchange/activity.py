@@ -10,13 +10,13 @@ from torchtitan_diloco.outer.outage import STUCK_S, ActivityReport, Outage
 from torchtitan_diloco.util.durations import usual_s
 from torchtitan_diloco.util.runtime import time
 
-Task = Literal["step", "send", "apply"]
+Task = Literal["step", "send", "apply", "validation"]
 
 TIMED_TASKS = 3
 """A task's usual duration is the median of this many."""
 MARGIN = 1.25
 """A task that takes up to this many times as long as usual counts as progress."""
-FIRST_TASK_S = 60.0
+FIRST_S: dict[Task, float] = {"step": 60.0, "send": 60.0, "apply": 60.0, "validation": 600.0}
 """Takes the place of the usual duration before there is one. The first step compiles the model."""
 LONG_STALL_S = 30.0
 """After a stall of this length, the island gives its peers new time to end theirs. See ``is_hung``."""
@@ -47,12 +47,12 @@ class Activity:
         """Record a join. Islands that start together wait for each other's first step, but not for a late one's."""
         self._is_late = is_late
         self._has_stalled = False
-        self._busy_until = time.monotonic() + (0.0 if is_late else FIRST_TASK_S)
+        self._busy_until = time.monotonic() + (0.0 if is_late else FIRST_S["step"])
 
     @contextmanager
     def during(self, task: Task) -> Iterator[None]:
         durations = self._durations[task]
-        first_s = 0.0 if task == "step" and self._is_late else FIRST_TASK_S
+        first_s = 0.0 if task == "step" and self._is_late else FIRST_S[task]
         self.mark(MARGIN * usual_s(durations) if durations else first_s)
         began = time.monotonic()
         yield

@@ -321,9 +321,8 @@ class StreamingLoop:
         if rejected:
             self._corrections.reset_rejected()
         has_failed = outcome.status == "failed"
-        if not (
-            flight.is_empty and has_failed
-        ):  # these follow every slow failure, and must not end the series
+        # Empty slots follow every slow failure, and must not end the series.
+        if not (flight.is_empty and has_failed):
             loop.failure_limit.record(failed=had_work and has_failed, reason=outcome.reason)
 
     def _account_for_commit(self, flight: PendingSync, outcome: Outcome) -> None:

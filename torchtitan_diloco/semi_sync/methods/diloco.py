@@ -108,9 +108,8 @@ class DiLoCo(OuterLoop):
         """Take part in a slot without a delta. If another island has one, all of this island's progress stays on top."""
         loop = self.loop
         index = loop.clock.fragment_of(slot)
-        flight = PendingSync(
-            slot, index, apply_at=loop.clock.due(slot), is_empty=True, anchor=loop.anchor(index)
-        )
+        due = loop.clock.due(slot)
+        flight = PendingSync(slot, index, apply_at=due, is_empty=True, anchor=loop.anchor(index))
         loop.flights.append(flight)
         if gateway := self.syncs.gateway:
             gateway.offer(flight, subtract=None, moments={})
@@ -191,11 +190,8 @@ class DiLoCo(OuterLoop):
         began = step
         while is_late := pace.would_delay(step, due := loop.clock.due(loop.next_slot)):
             # No slot would merge the steps after a final one.
-            if (
-                self.syncs.rebases
-                and due < loop.clock.last_step
-                and self.syncs.may_send(loop.next_slot, step)
-            ):
+            sends_early = self.syncs.rebases and due < loop.clock.last_step
+            if sends_early and self.syncs.may_send(loop.next_slot, step):
                 if not self.send_next(step):
                     break
                 continue
