@@ -8,6 +8,9 @@ import numpy as np
 from tests.helpers.documents import BOS, EOS
 from tests.helpers.token_files import write_tokens
 from torchtitan_diloco.cli import data
+from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.data.manifest import Manifest, load_manifest
+from torchtitan_diloco.data.site.building import Builder
 
 TOKENIZER = "bundled:bpe2048"
 FIRST_MARK = 1000
@@ -31,6 +34,12 @@ def write_text_files(folder: Path, files: int, documents: int) -> Path:
             "".join(json.dumps({"text": text}) + "\n" for text in texts)
         )
     return folder
+
+
+def ensure_prepared(path: str | Path, prepare_from: str, tokenizer: str | Path, seq_len: int) -> Manifest:
+    """Make or check the corpus of a source, as a job does."""
+    Builder(tokenizer, seq_len).build(DataSource(path=str(path), prepare_from=prepare_from, bos="always"))
+    return load_manifest(path)
 
 
 def command(*words: object) -> None:

@@ -19,8 +19,8 @@ FILE_NAME = "manifest.json"
 
 _DATA_FILE = re.compile(r"data-\d{5}\.arrow")
 # Files written by Hugging Face's Dataset.save_to_disk and DatasetDict.save_to_disk.
-_DATASET = "state.json"
-_DATASET_DICT = "dataset_dict.json"
+DATASET_STATE = "state.json"
+DATASET_DICT = "dataset_dict.json"
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -272,10 +272,10 @@ def holds_corpus_files(folder: Path) -> bool:
 
 def _dataset(folder: Path) -> Path | None:
     """Return the Hugging Face dataset folder or its first split, or None for any other folder."""
-    if (folder / _DATASET).is_file():
+    if (folder / DATASET_STATE).is_file():
         return folder
     try:
-        splits = json.loads((folder / _DATASET_DICT).read_text())["splits"]
+        splits = json.loads((folder / DATASET_DICT).read_text())["splits"]
         return folder / str(splits[0])
     except (OSError, ValueError, KeyError, TypeError, IndexError, RecursionError):
         return None

@@ -4,6 +4,7 @@ The rules look only at names, sizes and hashes, so that they also hold for files
 path relative to the corpus's folder.
 """
 
+import logging
 import math
 import os
 import re
@@ -12,10 +13,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from torchtitan_diloco.data.manifest import DATASET_STATE
 from torchtitan_diloco.data.preparing.formats import format_suffix, is_code
 from torchtitan_diloco.data.splits import mixed_splits
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.util.units import first_names
+
+logger = logging.getLogger(__name__)
 
 FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}
 """The name of each format of token files, by the suffix of the file that holds the tokens."""
@@ -123,6 +127,20 @@ def text_files(names: Iterable[str], *, whole: bool = False) -> tuple[list[str],
     return kept, skipped
 
 
+def listed_text(listed: Sequence[str], where: str, remedy: str, *, whole: bool) -> list[str]:
+    """Select the text among files that need not be here. Raises as `require_one_dataset` does."""
+    names, skipped = text_files(listed, whole=whole)
+    if skipped:
+        logger.warning("%s", skipped_note(list(map(Path, skipped))))
+    # In a folder from ``Dataset.save_to_disk``, that file only lists the shards.
+    states = {Path(name).with_name(DATASET_STATE).as_posix() for name in names if name.endswith(".arrow")}
+    names = [name for name in names if name not in states]
+    if not names:
+        raise UserError(f"{where} has no file with text; correct it")
+    require_one_dataset(names, listed, where, remedy, whole=whole)
+    return names
+
+
 def is_media(name: str, *, whole: bool) -> bool:
     suffix = os.path.splitext(name)[1]
     return bool(_MEDIA.fullmatch(suffix)) or (whole and suffix.lower() in _ATTACHMENTS)
@@ -131,6 +149,17 @@ def is_media(name: str, *, whole: bool) -> bool:
 def skipped_note(skipped: Sequence[Path]) -> str:
     kinds = ", ".join(sorted({path.suffix.lower() or "other" for path in skipped}))
     return f"note: skipped {len(skipped)} file(s) without plain text ({kinds}), such as {skipped[0]}"
+
+
+def require_one_dataset(
+    names: Sequence[str], found: Iterable[str], where: str, remedy: str, *, whole: bool = False
+) -> None:
+    """Raise UserError, which begins with ``where``, unless the ``names`` chosen from those ``found`` form a corpus."""
+    if not whole:
+        if problem := incomplete(where, filter(is_unfinished, found)):
+            raise UserError(problem)
+        require_one_format(names, where, remedy)
+    require_one_split(names, where, remedy, whole=whole)
 
 
 def require_one_format(names: Sequence[str], where: str, remedy: str = BY_PATTERN) -> None:
@@ -176,12 +205,6 @@ def incomplete(where: str, unfinished: Iterable[str]) -> str:
         f"{where} may lack files, because it has unfinished copies or dead links ({first_names(names, _NAMED)}); "
         "finish the copy, or remove them"
     )
-
-
-def require_finished(names: Iterable[str], where: str) -> None:
-    """Raise UserError, which begins with ``where``, if some of the files are still being copied."""
-    if problem := incomplete(where, filter(is_unfinished, names)):
-        raise UserError(problem)
 
 
 def repeats(

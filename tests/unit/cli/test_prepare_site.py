@@ -16,6 +16,7 @@ from torchtitan_diloco.config.hub_files import HubFiles
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.data.divided.index import load_division
+from torchtitan_diloco.data.reading import samples
 from torchtitan_diloco.data.reading.samples import identities, open_sources
 from torchtitan_diloco.data.site.facts import described_corpora
 from torchtitan_diloco.errors import UserError
@@ -116,7 +117,7 @@ def test_a_job_at_another_site_makes_the_same_corpora(command, hub, monkeypatch)
     for name in ("run.toml", "code", "tokenizer"):
         Path("other", name).symlink_to(Path(name).absolute())
     monkeypatch.chdir("other")
-    assert {path: samples.digest for path, samples in open_sources(island(1)).items()} == digests
+    assert {path: corpus.digest for path, corpus in open_sources(island(1)).items()} == digests
     assert parts("data/web") == [0, 3, 4]
 
 
@@ -135,6 +136,7 @@ def test_a_damaged_download_is_repeated_and_a_wider_share_fetches_only_its_new_f
     [
         ("seq_len = 16", "seq_len = 32", "training.seq_len"),
         ('"content"', '"title"', "text_key"),
+        ("divided = true, weight", "weight", "data/web is a divided corpus"),
         ("/train", "/test", "data/web was made from"),
         ("/notes.jsonl", "/test", "data/notes was made from"),
     ],
@@ -145,6 +147,16 @@ def test_a_change_of_the_file_is_never_ignored(command, hub, old, new, named):
     assert named in command("data prepare run.toml --island 0", code=2)
     with pytest.raises(UserError, match=named):
         open_sources(island(0))
+
+
+@pytest.mark.parametrize("name", ["0.jsonl", "new.jsonl"])
+def test_a_changed_folder_of_a_divided_source_stops_only_a_new_run(command, hub, monkeypatch, caplog, name):
+    command("data prepare run.toml --island 0")
+    write_texts(Path("code"), "other", [name], 5, key="content")
+    assert f"new or changed files ({name})" in command("data prepare run.toml --island 0", code=2)
+    monkeypatch.setattr(samples, "is_new", lambda config: False)
+    assert "data/code" in open_sources(island(0))
+    assert f"new or changed files ({name})" in caplog.text
 
 
 def test_a_task_of_an_array_begins_with_its_own_parts_and_ends_with_all(command, hub, monkeypatch):
@@ -172,6 +184,13 @@ def test_a_folder_of_whole_files_is_divided_whatever_their_types(command, hub):
     edit('text_key = "content"', 'format = "file"')
     command("data prepare run.toml --island 1")
     assert sum(map(len, load_division("data/code").parts)) == 5
+
+
+def test_whole_files_of_a_dataset_are_divided_whatever_their_types(command, hub):
+    (hub.root / "org/web/train/4.jsonl").rename(hub.root / "org/web/train/4.py")
+    edit("weight = 3", 'format = "file"')
+    command("data prepare run.toml --island 1")
+    assert len(load_division("data/web").files) == 5
 
 
 def test_init_pins_the_dataset_and_divides_the_texts_of_several_files(command, hub):

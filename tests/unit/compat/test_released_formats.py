@@ -9,11 +9,11 @@ from unittest import mock
 
 import pytest
 
+from tests.helpers.divided_corpora import ensure_prepared
 from tests.unit.compat import formats, scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
 from torchtitan_diloco.data.auditing.audit import audit_run
-from torchtitan_diloco.data.preparing.prepare import ensure_prepared
 from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
 
 DECOUPLED = Path("outputs/decoupled")

@@ -286,7 +286,11 @@ def test_a_part_from_other_inputs_or_options_is_refused(text, tmp_path):
 
 @pytest.mark.parametrize(
     ("share", "more", "message"),
-    [("", "", "share: is not set"), ("0", "", "widen it"), (SHARE, "data.held_out = 0.1", "lower it below")],
+    [
+        ("", "", "divided: is not set"),
+        ("0", "", "widen it"),
+        (SHARE, "data.held_out = 0.1", "lower it below"),
+    ],
 )
 def test_settings_that_do_not_suit_the_corpus_are_refused(tokens, share, more, message):
     command("verify", tokens, "--share", SHARE)
@@ -298,7 +302,6 @@ def test_settings_that_do_not_suit_the_corpus_are_refused(tokens, share, more, m
     [
         ('share = "0-100"', [], "percentiles 0 to 99"),
         ('share = "0-9", present = "3"', [], "excludes present"),
-        ('share = "0-9", prepare_from = "a.txt"', [], "excludes prepare_from"),
         ('share = "0-9"', ["--data.assignment=shards"], "elastic"),
     ],
 )

@@ -14,12 +14,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from tests.helpers.divided_corpora import ensure_prepared
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data import splits
 from torchtitan_diloco.data.preparing import parsers
 from torchtitan_diloco.data.preparing.documents import DocumentReader
-from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare
+from torchtitan_diloco.data.preparing.prepare import load_manifest, prepare
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.errors import UserError
 
@@ -175,7 +176,7 @@ def test_a_new_match_of_a_pattern_outdates_the_corpus(shards: str) -> None:
     "names",
     [
         ["load.py"],
-        ["1.jsonl.part"],
+        ["1.jsonl.bak"],
         ["train.jsonl", "test.jsonl"],
         ["web.val.jsonl"],
         ["Eval-00-of-02.jsonl"],

@@ -20,11 +20,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from tests.helpers.divided_corpora import ensure_prepared
 from tests.helpers.documents import numbered_documents
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.preparing import packing, sources
 from torchtitan_diloco.data.preparing import prepare as prepare_module
-from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare, verify
+from torchtitan_diloco.data.preparing.prepare import load_manifest, prepare, verify
 from torchtitan_diloco.errors import UserError
 
 SEQ_LEN = 16

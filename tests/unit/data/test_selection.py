@@ -172,6 +172,22 @@ def test_equal_documents_are_no_equal_shards():
     assert prepare(["raw"], TOKENIZER, 8, "corpus", input_format="file").counts.documents == 5
 
 
+@pytest.mark.parametrize("given, form", [("raw", "file"), ("raw/data/*", None)])
+def test_a_divided_source_passes_with_equal_files_where_an_undivided_one_does(given, form, caplog):
+    write_files("text")
+    shutil.copy("raw/data/000.jsonl", "raw/data/again.jsonl")
+    source = DataSource(path="corpus", prepare_from=given, format=form, share="0-99")
+    assert not open_samples(source, TOKENIZER, 8).suspicions
+    assert "repeat another" in caplog.text
+
+
+def test_accepted_token_files_can_be_divided():
+    write_files("tokens")
+    shutil.copytree("raw/data", "raw/backup")
+    command("verify", "raw", "--accept")
+    assert len(divide("raw", Path("corpus")).files) == 8
+
+
 def with_added_token() -> str:
     """Return the bundled tokenizer with a change that its hash does not cover."""
     shutil.copytree(resolve(TOKENIZER), "tokenizer")

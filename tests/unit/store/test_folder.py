@@ -32,10 +32,7 @@ IN_PATH = re.compile(rf"(^|/)({WORDS})(/|$)")
 
 OTHER_FOLDERS = {
     "util/files.py": {".lock"},  # of a corpus
-    "data/manifest.py": {"state.json"},  # of a Hugging Face dataset, as in the next three
-    "data/preparing/sources.py": {"state.json"},
-    "data/preparing/documents.py": {"state.json"},
-    "data/preparing/writer.py": {"state.json"},
+    "data/manifest.py": {"state.json"},  # of a Hugging Face dataset
     "hub/setup/folder.py": {".lock"},  # of the folder that `hub init` writes
 }
 

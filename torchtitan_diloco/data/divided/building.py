@@ -37,7 +37,7 @@ from torchtitan_diloco.data.divided.parts import (
 from torchtitan_diloco.data.manifest import FILE_NAME, Counts, FileRecord
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import default_format
-from torchtitan_diloco.data.preparing.sources import Sources, is_dataset_name
+from torchtitan_diloco.data.preparing.sources import Sources, is_dataset_name, named_files
 from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import (
     Location,
@@ -46,7 +46,7 @@ from torchtitan_diloco.data.tokens.listing import (
 )
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Absent, UserError, os_reason
-from torchtitan_diloco.util.files import appearing_folder, write_whole
+from torchtitan_diloco.util.files import appearing_folder, is_pattern, write_whole
 from torchtitan_diloco.util.units import first_names
 
 logger = logging.getLogger(__name__)
@@ -63,8 +63,11 @@ Without inputs, it only compares its options with the corpus in the folder, as `
 """
 
 
-def divide(given: str, output: Path, form: Format = "auto") -> Division:
-    """Divide a corpus on this machine. All its parts are made at once, unless it is text. Raises UserError."""
+def divide(given: str, output: Path, form: Format = "auto", *, accepts_copies: bool = False) -> Division:
+    """Divide a corpus on this machine. All its parts are made at once, unless it is text.
+
+    Raises UserError. Equal files are treated as by `prepare`.
+    """
     root = Location.of(given).root
     if is_divided(given) or is_dataset_name(given):
         raise UserError(
@@ -94,7 +97,10 @@ def divide(given: str, output: Path, form: Format = "auto") -> Division:
         make = partial(_link_tokens, root)
     else:
         files = _hashed_text(given, root, output, form)
-    division = _store(Division.of(files, kind, _INPUT), output, _INPUT)
+    # The files of the other kinds have passed their own checks, or the user has accepted them.
+    accepts_copies = accepts_copies or kind != "text" or is_pattern(given)
+    division = Division.of(files, kind, _INPUT)
+    _store(division, output, _INPUT, whole=form == "file", accepts_copies=accepts_copies)
     for number, part in enumerate(division.parts):
         if make and not part_folder(output, number).exists():
             _publish(partial(make, part), part_folder(output, number))
@@ -112,11 +118,14 @@ def _with_companions(file: File, exists: Callable[[Path], bool]) -> File:
 def _is_text_pattern(given: str) -> bool:
     """Any pattern may name token files, so its matches decide."""
     place = Location.of(given)
-    is_pattern = place.selection and not place.is_single
-    return bool(is_pattern) and not any(
-        file.suffix in selection.FORMATS
-        for pattern in (place.selection, f"{place.selection}.bin", f"{place.selection}/**/*")
-        for file in place.root.glob(pattern)
+    return (
+        bool(place.selection)
+        and not place.is_single
+        and not any(
+            file.suffix in selection.FORMATS
+            for pattern in (place.selection, f"{place.selection}.bin", f"{place.selection}/**/*")
+            for file in place.root.glob(pattern)
+        )
     )
 
 
@@ -130,34 +139,46 @@ def _hashed_text(given: str, root: Path, output: Path, form: Format) -> list[Fil
     ]
 
 
+def unlisted_files(given: str, division: Division, *, whole: bool) -> list[str]:
+    """Return the files of a division's input that its index lacks, or has with another size."""
+    root = Location.of(given).root
+    sizes = {file.name: file.bytes for file in division.files}
+    try:
+        found = named_files([given], _INPUT, whole=whole, checked=False)
+        names = [os.path.relpath(path, root) for _, path in found]
+        if division.kind == "text":
+            return [name for name in names if (root / name).stat().st_size != sizes.get(name)]
+    except (UserError, OSError):  # the input may be deleted once the parts are made
+        return []
+    # Token files are linked into their parts, whose checks show a change.
+    holders = selection.token_files(names) if division.kind == "tokens" else []
+    return [name for name in holders if name not in sizes]
+
+
 def divide_listed(listing: Path, output: Path) -> Division:
     """Divide the files in a list, whose lines are "[SHA256] BYTES NAME". Raises UserError."""
     return divide_named(_read_list(listing), output, _LIST, str(listing), _EDIT_LIST)
 
 
-def divide_named(files: Mapping[str, File], output: Path, setting: str, origin: str, remedy: str) -> Division:
-    """Divide files that need not be here. Raises UserError, with ``remedy`` if they are not all for training."""
+def divide_named(
+    files: Mapping[str, File], output: Path, setting: str, origin: str, remedy: str, *, whole: bool = False
+) -> Division:
+    """Divide files that need not be here. Raises UserError, with ``remedy`` if they are not all for training.
+
+    With ``whole``, each file is a document.
+    """
     where = f"{setting}: {origin}"
-    selection.require_finished(files, where)
-    tokens = selection.token_files(filter(selection.is_visible, files))
+    tokens = [] if whole else selection.token_files(filter(selection.is_visible, files))
+    if not tokens:
+        texts = [files[name] for name in selection.listed_text(list(files), where, remedy, whole=whole)]
+        return _store(Division.of(texts, "text", setting), output, setting, whole=whole)
     if absent := [name for name in tokens if name not in files]:
         raise UserError(
             f"{where} lacks {first_names(absent, NAMED)}, but has a file that describes it; add the one, or remove the other"
         )
-    names = tokens or _listed_text(list(files))
-    selection.require_one_format(names, where, remedy)
-    selection.require_one_split(names, where, remedy)
-    chosen = [_with_companions(files[name], lambda path: path.as_posix() in files) for name in names]
-    return _store(Division.of(chosen, "tokens" if tokens else "text", setting), output, setting)
-
-
-def _listed_text(listed: Sequence[str]) -> list[str]:
-    names, skipped = selection.text_files(listed)
-    if skipped:
-        logger.warning("%s", selection.skipped_note(list(map(Path, skipped))))
-    # In a folder from ``Dataset.save_to_disk``, state.json only lists the shards.
-    states = {Path(name).with_name("state.json").as_posix() for name in names if name.endswith(".arrow")}
-    return [name for name in names if name not in states]
+    selection.require_one_dataset(tokens, files, where, remedy)
+    chosen = [_with_companions(files[name], lambda path: path.as_posix() in files) for name in tokens]
+    return _store(Division.of(chosen, "tokens", setting), output, setting)
 
 
 def _read_list(listing: Path) -> dict[str, File]:
@@ -186,10 +207,12 @@ def _lines(listing: Path) -> Iterator[str]:
         raise UserError(f"{_LIST}: cannot read {listing} as UTF-8 text ({error})") from error
 
 
-def _store(division: Division, output: Path, setting: str) -> Division:
+def _store(
+    division: Division, output: Path, setting: str, *, whole: bool = False, accepts_copies: bool = False
+) -> Division:
     """Write the index. An existing one stays, because runs and other sites depend on it."""
-    if found := selection.repeats([file for part in division.parts for file in part], division.parts[COMMON]):
-        if found.severity == "error" and not is_divided(output):
+    if found := selection.repeats(division.files, division.parts[COMMON], whole=whole):
+        if found.severity == "error" and not (accepts_copies or is_divided(output)):
             raise selection.CopiedFiles(f"{setting}: {found.message}; leave the copies out")
         logger.warning("%s: %s", setting, found)
     try:
@@ -208,7 +231,7 @@ def default_format_of_parts(output: Path) -> Format:
     division = load_division(output, _OUTPUT)
     folders = [part_folder(output, number) for number in range(len(division.parts))]
     first = next(filter(os.path.exists, folders), folders[0])
-    return default_format(first, (Path(file.name) for part in division.parts for file in part))
+    return default_format(first, (Path(file.name) for file in division.files))
 
 
 def prepare_share(inputs: Sequence[str], output: Path, share: str, tokenize: Tokenize) -> list[Path]:

@@ -70,7 +70,7 @@ class Division(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if not all(self.sizes):
             raise ValueError("a part is empty")
-        if problem := _bad_name(file for part in self.parts for file in part):
+        if problem := _bad_name(self.files):
             raise ValueError(problem)
 
     @classmethod
@@ -96,6 +96,10 @@ class Division(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         parts[-1] += rest
         common = min(parts, key=_size)
         return cls(1, kind, [common, *(part for part in parts if part is not common)])
+
+    @property
+    def files(self) -> list[File]:
+        return [file for part in self.parts for file in part]
 
     @property
     def sizes(self) -> list[int]:

@@ -235,8 +235,8 @@ class DividedCorpus:
         parts = tuple(Part(firsts[number], counts[number], len(one)) for number, one in self.parts.items())
         if len(self) < SHARDS or any(part.samples < part.shards for part in parts):
             raise UserError(
-                f"data.sources.share: {self._path} has only about {len(self)} sequences, too few for the {SHARDS} "
-                "shards of a divided corpus; use the undivided corpus"
+                f"data.sources.divided: {self._path} has only about {len(self)} sequences, too few for the {SHARDS} "
+                "shards of a divided corpus; give the source another path, without divided or share"
             )
         return parts
 

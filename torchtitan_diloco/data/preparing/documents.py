@@ -15,6 +15,7 @@ from typing import BinaryIO
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from torchtitan_diloco.data.manifest import DATASET_STATE
 from torchtitan_diloco.data.preparing import parsers
 from torchtitan_diloco.data.preparing.formats import (
     DELIMITERS,
@@ -329,12 +330,12 @@ def datasets_files(folder: Path, setting: str) -> list[Path]:
 
     Raises UserError naming ``setting`` when it is no such folder.
     """
-    state = folder / "state.json"
+    state = folder / DATASET_STATE
     try:
         files = [folder / str(entry["filename"]) for entry in json.loads(state.read_text())["_data_files"]]
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise UserError(
-            f"{setting}: {folder} is neither a file nor a Hugging Face dataset folder (state.json: {error}); give files, "
-            "or a folder from Dataset.save_to_disk (for a DatasetDict: one of its sub-folders)"
+            f"{setting}: {folder} is neither a file nor a Hugging Face dataset folder ({DATASET_STATE}: {error}); give "
+            "files, or a folder from Dataset.save_to_disk (for a DatasetDict: one of its sub-folders)"
         ) from error
     return files

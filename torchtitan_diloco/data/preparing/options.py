@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.config.schema.diloco import Bos
+from torchtitan_diloco.config.schema.diloco import Bos, DataSource
 from torchtitan_diloco.data.manifest import Manifest
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
@@ -82,15 +82,7 @@ def as_flags(differences: dict[str, str]) -> str:
     return " and ".join(clauses.values())
 
 
-def check_options(
-    manifest: Manifest,
-    path: str | Path,
-    tokenizer_dir: str | Path,
-    *,
-    text_key: str,
-    input_format: Format | None,
-    bos: Bos,
-) -> None:
+def check_options(manifest: Manifest, source: DataSource, tokenizer_dir: str | Path) -> None:
     """Raise UserError if a source with ``prepare_from`` asks for other options than its corpus was made with.
 
     `check_fits` compares the sequence length and the vocabulary, as for any other source.
@@ -98,21 +90,20 @@ def check_options(
     options = Options(
         tokenizer_dir=str(tokenizer_dir),
         seq_len=manifest.seq_len,
-        text_key=text_key,
-        input_format=input_format,
-        bos=bos,
+        text_key=source.text_key,
+        input_format=source.format,
+        bos=source.bos,
     )
-    given = {"text_key": text_key, "format": input_format, "bos": bos}
     is_earlier = not manifest.tokenizer.settings_sha256
     for key, value in options.differences(manifest).items():
         if key == "tokenizer":
             if manifest.tokenizer.sha256 == vocabulary_of(tokenizer_dir).sha256:
                 raise UserError(
-                    f"model.hf_assets_path: {tokenizer_dir} has other added or special tokens than the corpus {path} "
+                    f"model.hf_assets_path: {tokenizer_dir} has other added or special tokens than the corpus {source.path} "
                     "was prepared with; restore the tokenizer's files, or give the source another path"
                 )
-        elif not (is_earlier and given[key] in UNCHECKED_OPTIONS[key]):
+        elif not (is_earlier and getattr(source, key) in UNCHECKED_OPTIONS[key]):
             raise UserError(
-                f"data.sources.{key}: the corpus {path} was prepared with another value; "
+                f"data.sources.{key}: the corpus {source.path} was prepared with another value; "
                 f'set {key} = "{value}" to use that corpus, or give another path'
             )

@@ -30,7 +30,6 @@ from torchtitan_diloco.data.manifest import (
     holds_corpus_files,
     is_manifest,
     load_manifest,
-    missing_corpus_remedy,
     sha256_file,
     verify,
     verify_sizes,
@@ -46,15 +45,13 @@ from torchtitan_diloco.data.preparing.chunks import (
 )
 from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.formats import Format, is_code
-from torchtitan_diloco.data.preparing.options import Options, as_flags, check_options
+from torchtitan_diloco.data.preparing.options import Options, as_flags
 from torchtitan_diloco.data.preparing.packing import Packer, Tokens
 from torchtitan_diloco.data.preparing.parsers import BadRows
 from torchtitan_diloco.data.preparing.parts import Parts, Recipe
 from torchtitan_diloco.data.preparing.sources import (
     SettingNames,
     Sources,
-    check_fits,
-    check_same_source,
     is_saved_dataset,
 )
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
@@ -69,13 +66,13 @@ from torchtitan_diloco.data.preparing.writer import (
 from torchtitan_diloco.data.selection import BY_PATTERN, CopiedFiles, repeats, skipped_note
 from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
 from torchtitan_diloco.data.tokens.reader import vocabulary_of
-from torchtitan_diloco.errors import Absent, UserError, os_reason
+from torchtitan_diloco.errors import UserError, os_reason
 from torchtitan_diloco.util.files import appearing_folder, exclusive, publish, remove_leftovers, write_whole
 from torchtitan_diloco.util.units import first_names
 
 logger = logging.getLogger(__name__)
 
-__all__ = ["Manifest", "Progress", "SettingNames", "ensure_prepared", "load_manifest", "prepare", "verify"]
+__all__ = ["Manifest", "Progress", "SettingNames", "load_manifest", "prepare", "verify"]
 
 BATCH_CHARACTERS = 1 << 20
 _FEW_CHUNKS = 4
@@ -267,7 +264,7 @@ def _create(target: Path, job: _Job) -> Manifest:
     """Create the corpus, or check the existing one. Either way it is stamped as verified."""
     target.parent.mkdir(parents=True, exist_ok=True)
     with exclusive(target) as locked:
-        if not _is_free(target):
+        if not is_free(target):
             return _existing(target, job)
         work = _work_folder(target)
         _check_copies(job)
@@ -294,57 +291,6 @@ def _create(target: Path, job: _Job) -> Manifest:
         return manifest
 
 
-def ensure_prepared(
-    path: str | Path,
-    prepare_from: str,
-    tokenizer_dir: str | Path,
-    seq_len: int,
-    *,
-    text_key: str = "text",
-    progress: Callable[[Progress], None] | None = None,
-    input_format: Format | None = None,
-    bos: Bos = "always",
-    accepts_copies: bool = False,
-) -> Manifest:
-    """The manifest of the corpus at `path`, which is prepared first from `prepare_from` if it is not there.
-
-    Safe to call in any number of processes at once. The tokenizer must be the one the corpus was made with.
-
-    Raises UserError as `prepare` does, and when the corpus is absent and `prepare_from` empty, or does not
-    fit the arguments.
-    """
-    settings = SettingNames()
-    if _is_free(Path(path)):
-        if prepare_from:
-            return prepare(
-                [prepare_from],
-                tokenizer_dir,
-                seq_len,
-                path,
-                text_key=text_key,
-                progress=progress,
-                input_format=input_format,
-                bos=bos,
-                accepts_copies=accepts_copies,
-            )
-        raise Absent(
-            f"{settings.output}: no prepared corpus at {path}; set data.sources.prepare_from, or run\n"
-            f"  torchtitan-diloco data prepare --input FILE --tokenizer {tokenizer_dir} --seq-len {seq_len} "
-            f"--output {path}"
-        )
-    if not (Path(path) / FILE_NAME).exists():
-        raise Absent(
-            f"{settings.output}: no prepared corpus at {path}: "
-            f"{missing_corpus_remedy(path, tokenizer=tokenizer_dir, seq_len=seq_len)}"
-        )
-    manifest = load_manifest(path)
-    check_fits(manifest, path, tokenizer_dir, seq_len)
-    if prepare_from:
-        check_same_source(manifest, path, prepare_from)
-        check_options(manifest, path, tokenizer_dir, text_key=text_key, input_format=input_format, bos=bos)
-    return manifest
-
-
 def _require_apart(inputs: Sequence[str | Path], target: Path, settings: SettingNames) -> None:
     """Raise UserError if the output is or contains an input, so that no later error advises removing it."""
     output = target.resolve()
@@ -358,7 +304,7 @@ def _require_apart(inputs: Sequence[str | Path], target: Path, settings: Setting
             raise UserError(f"{settings.output}: the input {given} lies inside {target}; give another folder")
 
 
-def _is_free(target: Path) -> bool:
+def is_free(target: Path) -> bool:
     """Whether a folder can be put at `target`: nothing is there, or an empty folder."""
     return not target.exists() or (target.is_dir() and not any(target.iterdir()))
 

@@ -14,7 +14,7 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data import selection
 from torchtitan_diloco.data.file_progress import FileProgress
-from torchtitan_diloco.data.manifest import FileRecord, Manifest, sha256_file
+from torchtitan_diloco.data.manifest import DATASET_DICT, DATASET_STATE, FileRecord, Manifest, sha256_file
 from torchtitan_diloco.data.preparing.documents import datasets_files
 from torchtitan_diloco.data.preparing.formats import Format, format_suffix, is_binary_file
 from torchtitan_diloco.data.stamp import source_stamp
@@ -156,7 +156,7 @@ def glob_matches(pattern: str | Path) -> list[Path]:
 
 def is_saved_dataset(folder: Path) -> bool:
     """Return whether ``Dataset.save_to_disk`` wrote the folder. Its Arrow files identify a damaged one."""
-    state = folder / "state.json"
+    state = folder / DATASET_STATE
     return state.is_file() and (any(folder.glob("*.arrow")) or b'"_data_files"' in state.read_bytes())
 
 
@@ -175,12 +175,8 @@ def _folder_files(folder: Path, setting: str, whole: bool, skipped: list[Path], 
     names = [name for name in names if name not in binary]
     skipped += [folder / name for name in sorted([*media, *binary])]
     if checked:
-        where = f"{setting}: {folder}"
-        if not whole:
-            remedy = f"{selection.BY_PATTERN}, or give --format file for notes or code"
-            selection.require_one_format(names, where, remedy)
-            selection.require_finished(found, where)
-        selection.require_one_split(names, where, whole=whole)
+        remedy = selection.BY_PATTERN + ("" if whole else ", or give --format file for notes or code")
+        selection.require_one_dataset(names, found, f"{setting}: {folder}", remedy, whole=whole)
     return names
 
 
@@ -188,7 +184,7 @@ def _saved_names(folder: Path, setting: str) -> list[str] | None:
     """Return the files of a folder from ``Dataset.save_to_disk``, or None for any other folder."""
     if is_saved_dataset(folder):
         return [os.path.relpath(file, folder) for file in datasets_files(folder, setting)]
-    if (folder / "dataset_dict.json").exists():
+    if (folder / DATASET_DICT).exists():
         raise UserError(f"{setting}: {folder} holds a DatasetDict; give the sub-folder of one split")
     return None
 

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from torchtitan_diloco.data.manifest import DATASET_STATE
 from torchtitan_diloco.data.preparing.packing import Block, Packer, Tokens
 from torchtitan_diloco.data.preparing.parts import Parts
 from torchtitan_diloco.util.files import process_name, write_whole
@@ -148,9 +149,9 @@ class CorpusWriter:
             "_output_all_columns": False,
             "_split": None,
         }
-        (self._folder / "state.json").write_text(json.dumps(state, indent=2, sort_keys=True) + "\n")
+        (self._folder / DATASET_STATE).write_text(json.dumps(state, indent=2, sort_keys=True) + "\n")
         (self._folder / "dataset_info.json").write_text("{}\n")  # features follow from the Arrow schema
-        return [*self._names, "dataset_info.json", "state.json"]
+        return [*self._names, "dataset_info.json", DATASET_STATE]
 
     def _finish_shard(self) -> None:
         if self._shard is not None:

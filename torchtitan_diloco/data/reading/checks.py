@@ -99,14 +99,7 @@ def option_problems(config: RunConfig) -> Iterator[str]:
         except UserError:  # ``corpus_problems`` reports it
             continue
         try:
-            check_options(
-                manifest,
-                source.path,
-                tokenizer,
-                text_key=source.text_key,
-                input_format=source.format,
-                bos=source.bos,
-            )
+            check_options(manifest, source, tokenizer)
         except UserError as error:
             yield Finding.of(error)
 

@@ -19,7 +19,7 @@ from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided, load_di
 from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts, repeats_across_parts
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
 from torchtitan_diloco.data.selection import CopiedFiles
-from torchtitan_diloco.data.site.building import Builder
+from torchtitan_diloco.data.site.building import Builder, check_divided_input
 from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import is_token_source, reads_token_files
 from torchtitan_diloco.data.tokens.reader import TokenCorpus, open_token_corpus
@@ -70,6 +70,8 @@ def open_sources(config: RunConfig) -> dict[str, Samples]:
     keep_open({})
     for source in config.data.sources:
         require_share(source)
+        if source.has_parts and source.weight and os.environ.get("RANK", "0") == "0":  # it looks at each file
+            check_divided_input(source, is_new_run=is_new(config))
         try:
             samples = _open_for_run(config, source, known)
         except UserError as error:
@@ -97,8 +99,8 @@ def require_share(source: DataSource) -> None:
     """Raise UserError for a divided corpus of which the table does not say what the site stores."""
     if not source.share and is_divided(source.path):
         raise UserError(
-            f"data.sources.divided: is not set, but {source.path} is a divided corpus; set it, and give this island the "
-            f'data.share that `plan` proposes, or "{EVERYTHING}" if its site stores everything'
+            f"data.sources.divided: is not set, but {source.path} is a divided corpus; give another path, or set it "
+            f'and give this island the data.share that `plan` proposes, or "{EVERYTHING}" if its site stores everything'
         )
 
 
@@ -172,8 +174,11 @@ def _open_divided(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -
         number: open_samples(DataSource(path=str(folder)), tokenizer_dir, seq_len)
         for number, folder in folders.items()
     }
-    corpus = DividedCorpus(source.path, load_division(source.path), parts)
-    if source.share and not corpus.suspicions:
+    division = load_division(source.path)
+    corpus = DividedCorpus(source.path, division, parts)
+    # As for an undivided corpus, equal texts are judged once, when their hashes become known.
+    is_judged = division.kind != "tokens" and all(file.sha256 for file in division.files)
+    if source.share and not (corpus.suspicions or is_judged):
         corpus.suspicions = repeats_across_parts(source.path, folders, source.share)
     return corpus
 

@@ -15,24 +15,21 @@ from torchtitan_diloco.data.divided.building import (
     divide,
     divide_named,
     prepare_share,
+    unlisted_files,
 )
-from torchtitan_diloco.data.divided.index import TooFewFiles, is_divided, typical_part
-from torchtitan_diloco.data.manifest import FILE_NAME, FileRecord, load_manifest
+from torchtitan_diloco.data.divided.index import TooFewFiles, is_divided, load_division, typical_part
+from torchtitan_diloco.data.divided.parts import NAMED
+from torchtitan_diloco.data.manifest import FILE_NAME, FileRecord, load_manifest, missing_corpus_remedy
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.options import check_options
-from torchtitan_diloco.data.preparing.prepare import Progress, ensure_prepared, prepare
-from torchtitan_diloco.data.preparing.sources import check_fits
-from torchtitan_diloco.data.selection import (
-    BY_PATTERN,
-    require_one_format,
-    require_one_split,
-    text_files,
-    token_files,
-)
+from torchtitan_diloco.data.preparing.prepare import Progress, is_free, prepare
+from torchtitan_diloco.data.preparing.sources import check_fits, check_same_source
+from torchtitan_diloco.data.selection import BY_PATTERN, listed_text, token_files
 from torchtitan_diloco.data.site.download import SETTING, Report, download_files, stored_listing
 from torchtitan_diloco.data.site.progress import input_of, inputs_of_missing_parts, is_unprepared
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import Absent, UserError, unwritable
 from torchtitan_diloco.util.files import exclusive, write_whole
+from torchtitan_diloco.util.units import first_names
 
 logger = logging.getLogger(__name__)
 
@@ -70,16 +67,22 @@ class Builder:
         _create(folder.parent)
         with exclusive(folder):
             listed = {file.name: file for file in stored_listing(files, folder)}
+            whole = source.format == "file"
+            where = f"{SETTING}: {files}"
             if source.has_parts:
-                output = Path(source.path)
-                _ensure_index(source, partial(divide_named, listed, output, SETTING, str(files), BY_PATTERN))
+                arguments = listed, Path(source.path), SETTING, str(files), BY_PATTERN
+                _ensure_index(source, partial(divide_named, *arguments, whole=whole))
                 names = [name for file in inputs_of_missing_parts(source) for name in file.names]
+            elif token_files(listed) and not whole:
+                raise UserError(
+                    f"{where} has token files; set divided = true, or download them and give their folder as path"
+                )
             else:
-                names = _text_of(source, list(listed))
+                names = listed_text(list(listed), where, BY_PATTERN, whole=whole)
                 _record_origin(source)
             if foreign := [name for name in names if name not in listed]:
                 raise UserError(
-                    f"{SETTING}: {files} lacks {foreign[0]}, which the index in {source.path} has; remove that corpus "
+                    f"{where} lacks {foreign[0]}, which the index in {source.path} has; remove that corpus "
                     "or give another path"
                 )
             download_files(files, [listed[name] for name in names], folder, self.report)
@@ -93,24 +96,20 @@ class Builder:
                 self.ensure_index(source)
                 self._prepare_parts(source)
             return
-        if is_missing and not any(Path(source.path).glob("*")):
+        if is_missing and is_free(Path(source.path)):
             self._tokenize(source, [input_of(source)], Path(source.path), source.format)
-        # The commit identifies a download, whose files may be deleted.
-        compared_input = "" if HubFiles.parse(source.prepare_from) else source.prepare_from
-        ensure_prepared(
-            source.path,
-            compared_input,
-            self.tokenizer,
-            self.seq_len,
-            text_key=source.text_key,
-            input_format=source.format,
-            bos=source.bos,
-        )
+        self._require_corpus(source.path)
+        manifest = load_manifest(source.path)
+        check_fits(manifest, source.path, self.tokenizer, self.seq_len)
+        if source.prepare_from and not HubFiles.parse(source.prepare_from):  # `fetch` compares a download
+            check_same_source(manifest, source.path, source.prepare_from)
+            check_options(manifest, source, self.tokenizer)
 
     def ensure_index(self, source: DataSource) -> None:
         """Divide a source's input, unless its path has an index. Equal inputs give equal indexes at all sites."""
         self.fetch(source)
-        _ensure_index(source, partial(divide, input_of(source), Path(source.path), source.format or "auto"))
+        arguments = input_of(source), Path(source.path), source.format or "auto"
+        _ensure_index(source, partial(divide, *arguments, accepts_copies=self.accepts_copies))
 
     def _prepare_parts(self, source: DataSource) -> None:
         output = Path(source.path)
@@ -150,8 +149,20 @@ class Builder:
                 report=self.report,
             )
 
+    def _require_corpus(self, path: str) -> None:
+        problem = f"data.sources.path: no prepared corpus at {path}"
+        if is_free(Path(path)):
+            raise Absent(
+                f"{problem}; set {SETTING}, or run\n"
+                f"  torchtitan-diloco data prepare --input FILE --tokenizer {self.tokenizer} --seq-len {self.seq_len} "
+                f"--output {path}"
+            )
+        if not Path(path, FILE_NAME).exists():
+            remedy = missing_corpus_remedy(path, tokenizer=self.tokenizer, seq_len=self.seq_len)
+            raise Absent(f"{problem}: {remedy}")
+
     def _require_same_options(self, source: DataSource) -> None:
-        """Compare a divided or downloaded corpus with its table. `ensure_prepared` does so for the others."""
+        """Compare a divided or downloaded corpus with its table. `build` does so for the others."""
         is_compared_here = source.has_parts or HubFiles.parse(source.prepare_from)
         if not (source.prepare_from and is_compared_here):
             return
@@ -168,14 +179,27 @@ class Builder:
         if has_manifest:
             manifest = load_manifest(common)
             check_fits(manifest, source.path, self.tokenizer, self.seq_len)
-            check_options(
-                manifest,
-                source.path,
-                self.tokenizer,
-                text_key=source.text_key,
-                input_format=source.format,
-                bos=source.bos,
-            )
+            check_options(manifest, source, self.tokenizer)
+
+
+def check_divided_input(source: DataSource, *, is_new_run: bool) -> None:
+    """Warn of files that the index of a divided source lacks, or raise UserError if it is not too late to divide again.
+
+    Absent files are fine, because a site needs only those of the parts that it has yet to make.
+    """
+    if not (source.prepare_from and is_divided(source.path)) or HubFiles.parse(source.prepare_from):
+        return
+    names = unlisted_files(source.prepare_from, load_division(source.path), whole=source.format == "file")
+    if not names:
+        return
+    problem = (
+        f"{SETTING}: {source.prepare_from} has new or changed files ({first_names(names, NAMED)}), which the "
+        f"divided corpus {source.path} lacks"
+    )
+    # An index from elsewhere may leave files out on purpose.
+    if is_new_run and _origin_file(source).exists():
+        raise UserError(f"{problem}; give the source another path at every site, or move those files away")
+    logger.warning("%s; to train on them, make them a source of their own", problem)
 
 
 def _input_name(source: DataSource) -> str:
@@ -207,23 +231,6 @@ def _ensure_index(source: DataSource, write_index: Callable[[], object]) -> None
         except TooFewFiles as error:
             raise UserError(f"{source.path}: {error}, without divided = true") from error
         _record_origin(source)
-
-
-def _text_of(source: DataSource, listed: Sequence[str]) -> list[str]:
-    """Select the files as a folder's would be, so that a wrong selection is refused before its download."""
-    where = f"{SETTING}: {source.prepare_from}"
-    if token_files(listed):
-        raise UserError(
-            f"{where} has token files; set divided = true, or download them and give their folder as path"
-        )
-    whole = source.format == "file"
-    names, _ = text_files(listed, whole=whole)
-    if not names:
-        raise UserError(f"{where} has no file with text; correct the folder or the pattern at its end")
-    if not whole:
-        require_one_format(names, where)
-    require_one_split(names, where, whole=whole)
-    return names
 
 
 def _create(folder: Path) -> None:

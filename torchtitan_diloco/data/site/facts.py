@@ -24,11 +24,11 @@ def described_corpora(config: RunConfig, identities: Mapping[str, Mapping[str, A
 
 
 def _facts(path: str, sequences: int) -> CorpusFacts:
-    facts: dict[str, Any] = {"path": path}
+    facts: dict[str, object] = {"path": path}
     with suppress(UserError):  # token files have no manifest, and the files of a retired source may be gone
         if is_divided(path):
             division = load_division(path)
-            facts["files"] = sum(map(len, division.parts))
+            facts["files"] = len(division.files)
             facts["index"] = division.digest[:12]
         manifest = load_manifest(typical_part(path))
         facts.setdefault("files", len(manifest.sources))

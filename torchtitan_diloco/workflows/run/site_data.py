@@ -12,7 +12,7 @@ from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.divided.index import COMMON, load_division
 from torchtitan_diloco.data.reading.checks import is_retired, unverified_corpora
-from torchtitan_diloco.data.reading.samples import Retired, is_new, open_sources
+from torchtitan_diloco.data.reading.samples import Retired, is_new, open_sources, require_share
 from torchtitan_diloco.data.site.building import Builder
 from torchtitan_diloco.data.site.download import Report, download_assets
 from torchtitan_diloco.data.site.progress import is_unprepared
@@ -54,6 +54,7 @@ class SiteData:
     def fetch(self) -> None:
         """Download the inputs, so that `prepare` can run without a connection."""
         for source in self._sources:
+            require_share(source)
             self._builder.fetch(source)
 
     def prepare(self) -> dict[str, str]:
