@@ -22,6 +22,8 @@ from torchtitan_diloco.store.folder import IslandPaths, LogPaths
 MOST_CPUS = 16
 GB_PER_CPU = 2
 SHOWN_LINES = 3
+WARNING_S = 30
+"""The job requeues itself this long before its walltime ends. It has nothing to save."""
 
 
 def submit_preparation(job: Job, render: Callable[[Sequence[str]], str], say: Callable[[str], None]) -> None:
@@ -88,10 +90,11 @@ def _startable_options(job: Job) -> list[str]:
     has_memory = any(option.startswith("--mem") for option in given)
     memory = [] if has_memory else [f"--mem={GB_PER_CPU * (cpus + 1)}G"]
     time = [f"--time={job.time}"] if job.time else []
+    requeue = [] if job.site.requeue is False else ["--requeue", f"--signal=B:USR1@{WARNING_S}"]
     refusals = []
     for place in small_job_places(job, given):
         for size in ([cores, *memory, *time], [cores, *time], [cores]):
-            options = ["--nodes=1", "--ntasks=1", *inherited_options(job), *size, *place, *given]
+            options = ["--nodes=1", "--ntasks=1", *inherited_options(job), *requeue, *size, *place, *given]
             # An array of trials would only take longer.
             refusals.append(
                 refusal_of([option for option in options if not option.startswith(("--array", "-a"))])

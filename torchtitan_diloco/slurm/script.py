@@ -70,6 +70,17 @@ _WILDCARD = re.compile(r"[^/}]*[*?\[][^}]*$")
 
 _USE_RUNTIME = '[ "${container[0]:-}" != RUNTIME ] || container=("${runtime[@]}" "${container[@]:1}")'
 
+_CONTINUATION = """\
+# Slurm warns before the walltime ends. A requeued job keeps its number, so the chain goes on waiting for it.
+continue_later() {
+    local job=$SLURM_JOB_ID
+    [ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID # only this task
+    warned=''
+    ((${SLURM_RESTART_COUNT:-0} >= 10)) || scontrol requeue "$job"
+}
+warned=''
+trap 'warned=1' USR1"""
+
 
 class Mount(NamedTuple):
     """A path as a shell word. ``create`` marks a folder that the job writes to."""
@@ -157,7 +168,10 @@ def preparation_script(
         '[ -z "${undefined:-}" ] || exit 2',
         shell_function("exec_step"),
         shell_function("exec_python"),
-        'exec_python -m torchtitan_diloco data prepare "$config" --island "$island" "${settings[@]}"',
+        shell_function("wait_for"),
+        _CONTINUATION,
+        'exec_python -m torchtitan_diloco data prepare "$config" --island "$island" "${settings[@]}" &',
+        'wait_for "$!" continue_later',
     ]
     return "\n".join(lines) + "\n"
 

@@ -1,6 +1,7 @@
 """Repeating `slurm submit` makes the queue match the file. Slurm is a list of jobs here; see also tests/slurm."""
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -164,6 +165,37 @@ def test_the_chain_waits_for_the_preparation_and_stays_back_after_a_failure(slur
     assert "notes is ready" in prepare() and "notes is ready" in prepare("--submit")
     slurm.submit()
     assert "JobId=1 Dependency=singleton" in slurm.updates
+
+
+@pytest.mark.parametrize(
+    "variables, calls",
+    [
+        ({}, "requeue 4\n"),
+        ({"SLURM_ARRAY_JOB_ID": "4", "SLURM_ARRAY_TASK_ID": "7"}, "requeue 4_7\n"),
+        ({"SLURM_RESTART_COUNT": "10"}, ""),
+    ],
+)
+def test_a_preparation_requeues_itself_before_its_walltime_ends(slurm, variables, calls):
+    Path("notes.txt").touch()
+    edit("slurm.nodes", 'data.sources = [{ path = "notes", prepare_from = "notes.txt" }]\nslurm.nodes')
+    python = Path("warned-python").absolute()
+    python.write_text('#!/bin/bash\nkill -USR1 "$PPID"; sleep 0.3; exit 3')
+    python.chmod(0o755)
+    options = [
+        "--site=bare",
+        "--island=0",
+        "--submit",
+        f"--slurm.python={python}",
+        "--slurm.setup=scontrol() { echo $*; }",
+    ]
+    assert dispatch(["data", "prepare", "run.toml", *options]) == 0
+    script = slurm.jobs[4].script
+    assert "#SBATCH --signal=B:USR1@" in script
+    environment = os.environ | {"SLURM_JOB_ID": "4"} | variables
+    ended = subprocess.run(
+        ["bash", "-c", script], env=environment, capture_output=True, text=True, check=False
+    )
+    assert (ended.returncode, ended.stdout) == (3, calls), ended.stderr
 
 
 def test_a_repeated_command_only_fills_up_the_chain(slurm):
