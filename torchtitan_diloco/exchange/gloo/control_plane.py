@@ -52,7 +52,7 @@ MESSAGE_LIMIT = 1 << 20  # bytes; a header names every stream the island has rea
 PEER_TIMEOUT_S = 10.0  # one request to a peer
 BUSY_S = 5.0  # timeout for a query to the exchange thread
 PROBE_S = 2.0  # between two probes of a peer
-WATCH_S = 0.5  # the same while a due slot waits for that peer
+WATCH_S = 0.5  # the same while a slot waits for that peer
 IDLE_S = 60.0
 """How long an unused connection to a peer is kept: a new one costs a slot a round trip, but firewalls forget old ones."""
 STREAMS = 4  # connections for a state download

@@ -48,6 +48,7 @@ class _Wait(NamedTuple):
     """What the oldest open slot lacks. ``is_interrupted`` means that a transfer has failed or a new epoch is needed."""
 
     slot: int
+    offered_at: float
     phase: Phase
     islands: tuple[int, ...]
     is_interrupted: bool
@@ -149,7 +150,11 @@ class SlotExchange:
         """Implement ``Transport.is_stuck``. A slow link or a slow island that makes progress is no fault."""
         wait = self._wait
         links = self._connection.links
-        if wait is None or waited_s < WATCH_S:
+        if wait is None:
+            return False
+        if wait.phase is Phase.HEADERS:  # the island may have noticed the fault during the overlap
+            waited_s = time.monotonic() - wait.offered_at
+        if waited_s < WATCH_S:
             return False
         links.watch(wait.islands)
         quiet_s = self.traffic.quiet_s(wait.slot)
@@ -274,7 +279,11 @@ class SlotExchange:
             return
         offer, islands = waited
         late = tuple(islands) if offer.phase is Phase.HEADERS else ()
-        self._wait = _Wait(offer.slot, offer.phase, tuple(islands), offer.epoch is None or bool(offer.broken))
+        offered_at, _ = self._offered[offer.slot]
+        is_interrupted = offer.epoch is None or bool(offer.broken)
+        self._wait = _Wait(offer.slot, offered_at, offer.phase, tuple(islands), is_interrupted)
+        if late and time.monotonic() - offered_at >= WATCH_S:
+            self._connection.links.watch(late)
         self._connection.awaited = late
         target = tuple(islands) or "membership"
         before = self.waiting

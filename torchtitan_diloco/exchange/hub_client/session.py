@@ -352,9 +352,9 @@ class Session:
         return answer
 
     def is_stuck(self, waited_s: float) -> bool:
-        # Between two heartbeats, the hub takes a healthy island for stalled too.
-        limit_s = max(STUCK_S - self._interval_s, 2 * self._interval_s)
-        return waited_s >= STUCK_S and self._stalled_s >= limit_s
+        # The hub's figure is up to one heartbeat old. Between two heartbeats, it takes a healthy island for stalled too.
+        limit_s = STUCK_S - self._interval_s if waited_s >= STUCK_S else STUCK_S
+        return self._stalled_s >= max(limit_s, 2 * self._interval_s)
 
     @property
     def offline_s(self) -> float:
