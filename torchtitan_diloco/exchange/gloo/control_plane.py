@@ -444,6 +444,7 @@ class PeerLinks:
         self._links: dict[Member, _Link] = {}  # replaced as a whole, because other threads read it
         self._probed_by: set[Member] = set()
         self._watched: Collection[int] = ()
+        self._watched_since = 0.0
         self._stop = threading.Event()
 
     def follow(self, others: Sequence[Peer]) -> None:
@@ -467,10 +468,17 @@ class PeerLinks:
     def watch(self, islands: Collection[int]) -> None:
         """Probe these islands often enough to tell within seconds whether they have stalled."""
         added = set(islands) - set(self._watched)
+        if added:
+            self._watched_since = time.monotonic()
         self._watched = islands
         for member, link in self._links.items():
             if member.island in added:
                 link.wake.set()
+
+    @property
+    def watched_s(self) -> float:
+        """The seconds for which all watched islands have been watched, or 0 if there are none."""
+        return time.monotonic() - self._watched_since if self._watched else 0.0
 
     def stalled_s(self, island: int, *, needs_steps: bool) -> float:
         """Return the seconds since an island was last heard of, or with ``needs_steps``, was last known to train."""

@@ -48,7 +48,6 @@ class _Wait(NamedTuple):
     """What the oldest open slot lacks. ``is_interrupted`` means that a transfer has failed or a new epoch is needed."""
 
     slot: int
-    offered_at: float
     phase: Phase
     islands: tuple[int, ...]
     is_interrupted: bool
@@ -152,11 +151,10 @@ class SlotExchange:
         links = self._connection.links
         if wait is None:
             return False
+        if waited_s >= WATCH_S:
+            links.watch(wait.islands)
         if wait.phase is Phase.HEADERS:  # the island may have noticed the fault during the overlap
-            waited_s = time.monotonic() - wait.offered_at
-        if waited_s < WATCH_S:
-            return False
-        links.watch(wait.islands)
+            waited_s = max(waited_s, WATCH_S + links.watched_s)
         quiet_s = self.traffic.quiet_s(wait.slot)
         if min(waited_s, quiet_s) < STUCK_S:
             return False
@@ -279,9 +277,9 @@ class SlotExchange:
             return
         offer, islands = waited
         late = tuple(islands) if offer.phase is Phase.HEADERS else ()
-        offered_at, _ = self._offered[offer.slot]
         is_interrupted = offer.epoch is None or bool(offer.broken)
-        self._wait = _Wait(offer.slot, offered_at, offer.phase, tuple(islands), is_interrupted)
+        self._wait = _Wait(offer.slot, offer.phase, tuple(islands), is_interrupted)
+        offered_at, _ = self._offered[offer.slot]
         if late and time.monotonic() - offered_at >= WATCH_S:
             self._connection.links.watch(late)
         self._connection.awaited = late
