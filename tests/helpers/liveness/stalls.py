@@ -11,7 +11,7 @@ SECONDS = (4, 12, 30, 70)
 
 
 class Stalls:
-    """A part of a search that has a ``clock``, ``sites``, ``rng``, ``note`` and ``process_of``."""
+    """A part of a search that has a ``clock``, ``sites``, ``rng``, ``note``, ``runs`` and ``process_of``."""
 
     def hang(self, site, seconds):
         """Stop the training thread in its next step, while the island's other threads go on."""
@@ -62,11 +62,12 @@ class Stalls:
                 self._wake_beside_successor(site, self.abandon(site), rng.uniform(0, seconds))
 
     def _wake_beside_successor(self, site, wake, after_s):
-        jobs = site.jobs
+        jobs, runs = site.jobs, self.runs
         if self.clock.wait_for(lambda: site.jobs > jobs, 20 * EVERY_S):
             self.clock.sleep(after_s)
-            self.note(f"the predecessor of island {site.island.id} wakes")
-            wake()
+            if self.runs == runs:  # an operator cancels all jobs before starting a run again
+                self.note(f"the predecessor of island {site.island.id} wakes")
+                wake()
 
     def note_stall(self, site, seconds, *, is_silent):
         """Tell the search's requirements of a fault."""
