@@ -231,7 +231,7 @@ def test_the_refusal_of_another_corpus_names_it_and_what_differs(command, hub):
         ("", "", "", "--island: specify"),
         ("", "", "--island 0 --seq-len 16", "--seq-len: the run's file describes"),
         (f"@{COMMIT}/train", "/train", "--island 0", "so that all sites get the same files"),
-        ("/train", "/trian*", "--island 0", "selects no file"),
+        ("/train", "/trian*", "--island 0", "selects no file"),  # codespell:ignore trian
         ("/train", "", "--island 0", "mixes training and evaluation"),
         ("/notes.jsonl", "", "--island 0", "mixes training and evaluation"),
         ("org/model", "org/absent", "--island 0", "model.hf_assets_repo: cannot fetch"),
