@@ -37,7 +37,9 @@ class ProcessClock(VirtualClock):
 
     def new_process(self):
         """Move the calling task, and the tasks that it spawns from now on, to a new process."""
-        getcurrent().process = SimpleNamespace(killed=False, frozen=False, main_task=getcurrent())
+        getcurrent().process = SimpleNamespace(
+            killed=False, frozen=False, is_replaced=False, main_task=getcurrent()
+        )
         return getcurrent().process
 
     def spawn(self, task):
@@ -84,6 +86,7 @@ class ProcessClock(VirtualClock):
     def detach_main_task(self, process):
         """Move the task that has begun a process to a copy of that process, and return the copy."""
         process.main_task.process = SimpleNamespace(**vars(process))
+        process.is_replaced = True
         return process.main_task.process
 
     def end_process(self):

@@ -148,7 +148,7 @@ class Site:
         )  # fmt: skip
         setup.request_checkpoint = partial(setattr, self, "_save_requested", True)
         setup.settings |= self.settings
-        setup.weights_at = self.weights_at
+        setup.weights_at, setup.started = self.weights_at, clock.now
         setup.has_hub = isinstance(self, LinkedSite)
         setup.trace.event("start", method=self.config.method)
         self.method = method = make_method(setup)

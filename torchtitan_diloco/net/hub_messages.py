@@ -437,6 +437,7 @@ class Hello:
     record_bytes: int = 0
     defaults: RunDefaults = field(default_factory=RunDefaults)
     folder_id: str = ""
+    started: float = 0.0
 
     @classmethod
     def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
@@ -446,7 +447,7 @@ class Hello:
         state = checked_description(join.state, len(spec.sizes))
         return cls(
             member, spec, join.step, state, join.overdue is True, join.amend is True,
-            join.rejoins is True, join.record_bytes, join.defaults, join.folder_id,
+            join.rejoins is True, join.record_bytes, join.defaults, join.folder_id, join.started,
         )  # fmt: skip
 
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:

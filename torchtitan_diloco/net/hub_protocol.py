@@ -99,6 +99,7 @@ class Join(Body, frozen=True, omit_defaults=False):
     protocol: int = PROTOCOL
     version: str = __version__
     folder_id: Annotated[str, msgspec.Meta(max_length=100)] = ""
+    started: float = 0.0
 
 
 class Admit(Body, frozen=True):

@@ -53,6 +53,10 @@ PURGED_AGAIN = 2593
 """A seed in which that site is purged once more, so that no log tells its step time."""
 RAISED_BUDGET = 2668
 """A seed in which the purged site with the pretrained weights returns with a higher budget in its file."""
+SMALL_DIFFERENCE = 2701
+"""A seed in which a purged site's account comes within one token of the hub's count."""
+UNKNOWN_PREDECESSOR = 2893
+"""A seed in which a job that the hub has never accepted wakes beside its successor."""
 
 
 def recovery_s(search):
@@ -123,7 +127,19 @@ def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp
 
 @pytest.mark.parametrize(
     "seed",
-    single_seeds(ci=1, slow=40, sweep=300, pinned=(UNREPORTED, FEW_UNREPORTED, PURGED_AGAIN, RAISED_BUDGET)),
+    single_seeds(
+        ci=1,
+        slow=40,
+        sweep=300,
+        pinned=(
+            UNREPORTED,
+            FEW_UNREPORTED,
+            PURGED_AGAIN,
+            RAISED_BUDGET,
+            SMALL_DIFFERENCE,
+            UNKNOWN_PREDECESSOR,
+        ),
+    ),
 )
 def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
     run_operated(tmp_path, seed, kind=SmallSearch)

@@ -18,7 +18,7 @@ from harness.sites import OUT_OF_DATA, Site
 from tests.helpers.leasing_sites import ELASTIC
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, TRANSPORT, GlooNetwork
 from tests.helpers.liveness.search import Marking, samples_in
-from tests.helpers.liveness.stalls import Stalls
+from tests.helpers.liveness.stalls import Stalls, is_predecessor
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.errors import Unanswered
@@ -98,7 +98,7 @@ class Campaign(Stalls):
             if not before.version:
                 self.initial_tokens[index, before.lineage] = before.tokens
             after = commit(state, slot, index, advance, participants, *arguments)
-            if (index, after.lineage) not in self.commits:
+            if (index, after.lineage) not in self.commits and not is_predecessor():
                 self.contributors.update(participants)
                 self.merged_at |= dict.fromkeys(participants, self.clock.now)
                 deltas = [offered[island, slot, before.lineage] for island in participants]

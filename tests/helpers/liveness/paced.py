@@ -6,6 +6,7 @@ from unittest import mock
 
 from tests.helpers.liveness.campaign import Campaign
 from tests.helpers.liveness.lighthouse import STEP_S
+from tests.helpers.liveness.stalls import is_predecessor
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
@@ -43,7 +44,8 @@ class PacedCampaign(Campaign):
         def observe_commit(state, slot, index, advance, participants, *arguments):
             after = commit(state, slot, index, advance, participants, *arguments)
             tokens = {i: offered[i, slot] for i in participants if (i, slot) in offered}
-            self.merged[index, after.lineage] = tokens | self.merged.get((index, after.lineage), {})
+            if not is_predecessor():
+                self.merged[index, after.lineage] = tokens | self.merged.get((index, after.lineage), {})
             return after
 
         stack.enter_context(mock.patch.object(DiLoCo, "count", observe_step))

@@ -3,11 +3,19 @@
 import random
 from functools import partial
 
+from greenlet import getcurrent
+
 from torchtitan_diloco.island.lifecycle.lease import BEAT_S
 
 EVERY_S = 120.0
 SECONDS = (4, 12, 30, 70)
 """How long a stall lasts. The searches' heartbeat timeout is 12 s."""
+
+
+def is_predecessor():
+    """Whether the caller is a job that has woken after its successor began. Its offers are no longer the latest."""
+    process = getattr(getcurrent(), "process", None)
+    return process is not None and process.is_replaced
 
 
 class Stalls:

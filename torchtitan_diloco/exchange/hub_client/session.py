@@ -215,6 +215,7 @@ class Session:
                 record_bytes=len(self._record),
                 defaults=self._hello.defaults.as_begun() if self.admitted else self._hello.defaults,
                 folder_id=self._hello.folder_id,
+                started=self._hello.started,
             )
             reply = self._join(request)
             self._last_response = time.monotonic()

@@ -105,12 +105,13 @@ class Hub:
             self._check_settings(hello)
         except MissingPlugin as error:  # at a worker
             raise RequestError("refused", str(error)) from None
-        if predecessor := self.membership.predecessor(hello.member, hello.folder_id):
+        if predecessor := self.membership.predecessor(hello.member, hello.folder_id, hello.started):
             self._drop(self.membership.give_up(predecessor.island, "its next job has started"))
         entry = self.membership.take(hello.member)
         if isinstance(entry, str):
             return Wait(entry).to_json()
         entry.folder_id = hello.folder_id
+        entry.started = hello.started
         entry.defaults = hello.defaults
         if self.run.state is None:
             self.run.begin_with(_leading_defaults(self.membership.present()))

@@ -161,7 +161,7 @@ class MemberEntry:
         defaults: Those with which it has read its file.
         budget: The token budget in its file, or 0.
         silence_limit_s: See ``Membership.is_alive``.
-        folder_id: That of its ``Hello``.
+        folder_id, started: Those of its ``Hello``.
         activity: That of its last heartbeat. None over a spool, and in a run that waits for every result.
     """
 
@@ -192,6 +192,7 @@ class MemberEntry:
     flows: dict[Direction, Flow] = field(default_factory=lambda: {"upload": Flow(), "download": Flow()})
     budget: int = 0
     folder_id: str = ""
+    started: float = 0.0
     activity: ActivityReport | None = None
 
     @property
@@ -271,12 +272,14 @@ class Membership:
         if entry.phase is Phase.EVICTED:
             raise RequestError("unseated", f"{entry.why}; restart the island to rejoin")
 
-    def predecessor(self, joiner: Member, folder_id: str) -> Member | None:
+    def predecessor(self, joiner: Member, folder_id: str, started: float) -> Member | None:
         """Return the present incarnation whose folder the joiner has taken over, so that it is dead or about to exit."""
         entry = self.holder(joiner.island)
         if entry is None or entry.member == joiner or self.incarnations.is_over(joiner):
             return None
-        return entry.member if folder_id and folder_id == entry.folder_id else None
+        # A job that was frozen before the hub had accepted it may wake after its successor has joined.
+        is_later = started >= entry.started
+        return entry.member if is_later and folder_id and folder_id == entry.folder_id else None
 
     def take(self, member: Member) -> MemberEntry | str:
         """Return an entry for a joining member, or a description of what it must wait for.
