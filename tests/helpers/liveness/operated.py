@@ -186,7 +186,8 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         def name_unless_legacy(starter, state):
             name_run(starter, state)
             # A run that begins again after a rollback of this release is named by this release too.
-            if self.is_legacy and self.runs == 1 and not self.undos:
+            self.is_legacy &= not self.undos
+            if self.is_legacy and self.runs == 1:
                 state.origin = None
 
         stack.enter_context(mock.patch.object(Starter, "name_run", name_unless_legacy))

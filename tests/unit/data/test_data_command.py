@@ -50,9 +50,8 @@ def test_messages_name_the_flags_and_the_exit_code_is_2(
     assert capsys.readouterr().err.startswith("error: --tokenizer: no tokenizer.json")
     assert dispatch(["data", "inspect", str(tmp_path)]) == 2
     assert capsys.readouterr().err.startswith("error: CORPUS: no prepared corpus at")
-    with pytest.raises(SystemExit) as stop:
-        dispatch(["data", "prepare", "--input", "x"])
-    assert stop.value.code == 2
+    assert dispatch(["data", "prepare", "--input", "x"]) == 2
+    assert capsys.readouterr().err.startswith("error: --tokenizer, --seq-len, --output: missing")
     assert list(tmp_path.iterdir()) == []
 
 

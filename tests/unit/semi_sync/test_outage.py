@@ -16,6 +16,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Joined, Outcome
 from torchtitan_diloco.outer.outage import Outage
 from torchtitan_diloco.outer.outcome import IDLE, Receipt, Receipts
+from torchtitan_diloco.semi_sync import streaming_gateway
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
 
@@ -45,6 +46,7 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Hub:
         return None
 
     monkeypatch.setattr(TurnsTransport, "result", answer)
+    monkeypatch.setattr(streaming_gateway, "EMPTY_SLOTS_S", 0.0)  # no time passes between turns
     monkeypatch.setattr(TurnsTransport, "is_cut_off", property(lambda _: hub.away), raising=False)
     monkeypatch.setattr(TurnsTransport, "fastest_peer", lambda *_: None)
     return hub
