@@ -55,6 +55,8 @@ RAISED_BUDGET = 2668
 """A seed in which the purged site with the pretrained weights returns with a higher budget in its file."""
 SMALL_DIFFERENCE = 2701
 """A seed in which a purged site's account comes within one token of the hub's count."""
+EARLIER_DELTA = 3051
+"""A seed in which a job starts while a slot is about to merge its predecessor's delta."""
 UNKNOWN_PREDECESSOR = 2893
 """A seed in which a job that the hub has never accepted wakes beside its successor."""
 
@@ -120,7 +122,7 @@ def run_operated(folder, seed, actions=None, kind=OperatedSearch):
         search.search()
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=20, sweep=300, pinned=(SLOW_REPLAY,)))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=20, sweep=300, pinned=(SLOW_REPLAY, EARLIER_DELTA)))
 def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
     run_operated(tmp_path, seed)
 

@@ -84,7 +84,10 @@ class PacedCampaign(Campaign):
         for site in self.finished_sites():
             method = site.method
             # An island that joins or is rolled back just before a budget's end takes a step number before that end is known.
-            assert 0 <= site.step - method.last_step() <= self.config.sync_every
+            # It also trains on while the slot is stuck that ends the run, which another site's `amend` can do at any time.
+            activity = method.loop.activity
+            known = max(method.last_step(), activity.outage.passed if activity else 0)
+            assert method.last_step() <= site.step <= known + self.config.sync_every
             assert method.schedule_step(site.step) >= 0.95 * site.steps
             counts = method.loop.token_account.counts()
             assert (

@@ -103,8 +103,12 @@ class RoundPolicy(ABC):
         """Learn that a joiner's longer history has replaced the state from which these islands were training."""
 
     def release(self, joiner: Member) -> bool:
-        """Return whether the outcomes of the joiner's earlier incarnations allow it to join."""
-        return True
+        """Return whether the joiner's earlier incarnations have no delta left in an open slot.
+
+        The joiner would otherwise take such a delta's result for that of its own.
+        """
+        senders = (sender for slot in self._run.open.values() for sender in slot.headers)
+        return not any(sender.island == joiner.island and sender != joiner for sender in senders)
 
     def resume(self) -> None:  # noqa: B027 - only a policy with a schedule needs it
         """Continue from a stored or adopted state."""

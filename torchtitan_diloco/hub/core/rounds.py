@@ -178,7 +178,7 @@ class QuorumRounds(RoundPolicy):
             return sender.island == joiner.island and sender != joiner
 
         self._membership[joiner].has_work |= self._inbox.discard(lambda sender, _: is_earlier(sender))
-        return not any(is_earlier(sender) for slot in self._run.open.values() for sender in slot.headers)
+        return super().release(joiner)
 
     def finalized(self, record: SlotRecord) -> None:
         """Let an island that missed a merge advance the run by one more sync interval, until it takes part again.
