@@ -820,7 +820,7 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         """Require the latest request for each setting, of those that were acknowledged or that the final history has."""
         if self.purged and any(site.has_model and _rank_of(site) > _rank_of(finisher) for site in self.sites):
             return  # a purged site has fetched an earlier final model, and lengthens the run again
-        if self.purged and any(site.submitted and site.tokens > finisher.tokens for site in self.purged):
+        if self.tokens and any(site.submitted and site.tokens > finisher.tokens for site in self.purged):
             return  # such a site has yet to fetch it
         adopted = requests_of(agreed_in(finisher.saved_state))
         in_effect = {key: value for request in adopted.values() for key, value in request.items()}
