@@ -114,6 +114,7 @@ class StreamingLoop:
         gateway: None on the other ranks.
         rebases: Whether results keep the steps that were trained since their sends.
         withdrawn: Whether a slot was withdrawn because the island is draining.
+        last_empty_slot: The latest that the island has sent without a delta because it had passed it.
     """
 
     retry_s = POLL_S
@@ -128,6 +129,7 @@ class StreamingLoop:
         self.pace = PaceKeeper(loop.session_calls) if setup.config.keep_pace else None
         self.rebases = setup.config.keeps_overlap and setup.config.trains_during_slots
         self.withdrawn = False
+        self.last_empty_slot: int | None = None
 
     def keep_up(self, step: int) -> int:
         """Return the step to continue from. Skipped steps do not count towards the merge weight.
@@ -217,7 +219,11 @@ class StreamingLoop:
         loop = self._loop
         is_late = step - loop.clock.due(slot) > loop.own_interval(slot) / 2
         is_final = slot + len(loop.fragments) >= loop.clock.slots
-        if not (loop.trains_through_faults and is_late) or is_final:
+        # Once one fragment has sent its delta, all others follow, or one of them could be passed again and again.
+        is_carrying = self.last_empty_slot is not None and 1 < slot - self.last_empty_slot <= len(
+            loop.fragments
+        )
+        if not (loop.trains_through_faults and is_late) or is_final or is_carrying:
             return False
         # Where an empty slot takes minutes, the outage's steps are merged first.
         return self._calls.ask(lambda gateway: gateway.transport.is_prompt)

@@ -62,6 +62,7 @@ DEFAULT_REGRESSIONS = (
     2742,  # islands that have just joined would train far past the budget's end, which another one foresees
     2774,  # a delta that carries an outage spends the budget, while the next fragment's slot has been passed
     2780,  # a rollback undoes a delta that has carried an outage, in an account that remembers only some merges
+    3108,  # a fast island is late for most slots, because a far slower one takes a step between any two
 )
 
 

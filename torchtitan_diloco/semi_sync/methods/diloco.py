@@ -111,6 +111,7 @@ class DiLoCo(OuterLoop):
         due = loop.clock.due(slot)
         flight = PendingSync(slot, index, apply_at=due, is_empty=True, anchor=loop.anchor(index))
         loop.flights.append(flight)
+        self.syncs.last_empty_slot = slot
         if gateway := self.syncs.gateway:
             gateway.offer(flight, subtract=None, moments={})
 
