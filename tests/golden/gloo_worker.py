@@ -22,6 +22,13 @@ from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.train import end
 
 
+class PatientTransport(GlooTransport):
+    """Waits for each result. On a stalled machine, an island would otherwise train on as if its peer had failed."""
+
+    def is_stuck(self, waited_s: float) -> bool:
+        return False
+
+
 def shard(model: nn.Module) -> None:
     """FSDP2 over all ranks of the island; plain sums, since gloo has no ReduceOp.AVG."""
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
@@ -46,7 +53,7 @@ def train(run: dict[str, Any], number: int, rank: int, folder: Path) -> None:
         Plan(**run["plans"][number]),
         (DefaultCase if "transport" in run["case"] else Case)(**run["case"]),
         folder,
-        lambda merge: GlooTransport(
+        lambda merge: PatientTransport(
             IslandConfig(id=number), lighthouse, TransportConfig(exchange_timeout_s=30.0), merge
         ),
         islands=len(run["islands"]),

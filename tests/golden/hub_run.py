@@ -25,6 +25,9 @@ class PatientTransport(HubTransport):
     def is_cut_off(self) -> bool:
         return False
 
+    def is_stuck(self, waited_s: float) -> bool:
+        return False
+
 
 def settings_of(case: Case | DefaultCase, plan: Plan, islands: int) -> dict[str, Any]:
     """What islands agree on, flat, as far as a hub looks at it."""

@@ -137,9 +137,9 @@ def train_ours(folder: Path, case: Case, plans: Sequence[Plan]) -> tuple[Anchors
     anchors: Anchors = [[] for _ in range(case.fragments)]
     gateway = methods[0].syncs.gateway
 
-    def poll(flight: PendingSync, patient: bool) -> Outcome | None:
+    def poll(flight: PendingSync, step: int, patient: bool) -> Outcome | None:
         """The first island's, keeping every anchor."""
-        outcome = StreamingGateway.poll(gateway, flight, patient)
+        outcome = StreamingGateway.poll(gateway, flight, step, patient)
         if outcome is not None and outcome.status == "committed":
             assert methods[0].outer is not None
             anchors[flight.fragment].append(methods[0].outer.states[flight.fragment].anchor.numpy())
