@@ -42,6 +42,9 @@ def without_auto(config: RunConfig) -> RunConfig:
 @given(config=configs())
 def test_written_and_loaded_is_the_same(config: RunConfig, tmp_path_factory: pytest.TempPathFactory) -> None:
     """For every configuration the loader accepts; of the others, that it refuses exactly those that break a rule."""
+    for source in config.data.sources:
+        if source.divided:  # its share is not written, because the loader derives it
+            source.share = config.data.share
     broken = {key for key, _ in broken_ranges(config)}
     broken |= {keys[0] for keys, _ in broken_relations(config) if not broken.intersection(keys)}
     file = tmp_path_factory.getbasetemp() / "written.toml"
