@@ -62,6 +62,7 @@ this list sets it.
 No number may be negative unless its type says so. The type *seconds* is a positive number of at most {longest_s:,}.
 """
 
+_TYPES = {"bool": "boolean", "int": "integer", "float": "number", "str": "string", "numbers": "table"}
 _SHORT_TYPES = {
     "integer, at least 0": "integer",
     "integer, at least 1": "positive integer",
@@ -268,7 +269,7 @@ def _type(kind: Kind, allowed: Range | None) -> str:
     elif kind.item is not None:
         text = "".join(f'`"{word}"`, ' for word in kind.choices) + f"array of {_type(kind.item, None)}"
     else:
-        text = {"bool": "boolean", "int": "integer", "float": "number", "str": "string"}[kind.base]
+        text = _TYPES[kind.base]
         text = "".join(f'`"{word}"`, ' for word in kind.choices) + text
     if allowed:
         text = f"{text}, {allowed.wording.removeprefix('a ').removesuffix(' string')}"

@@ -168,6 +168,8 @@ def shown(value: object) -> str:
         return str(value).lower()
     if isinstance(value, list):
         return f"[{', '.join(map(shown, value))}]"
+    if isinstance(value, dict):
+        return f"{{{', '.join(f'{shown(name)} = {shown(held)}' for name, held in value.items())}}}"
     if is_dataclass(value):
         explicit = {
             f.name: getattr(value, f.name) for f in fields(value) if getattr(value, f.name) != f.default

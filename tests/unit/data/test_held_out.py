@@ -8,9 +8,10 @@ import pytest
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import DataConfig, DataSource, RunConfig, ValidationConfig
+from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.check import findings
 

@@ -14,11 +14,11 @@ from tests.helpers.documents import EOS, numbered_documents
 from tests.helpers.token_files import SUFFIXES, documents_of, write_folder, write_tokens
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data import stamp
 from torchtitan_diloco.data.manifest import sha256_file
 from torchtitan_diloco.data.reading.branches import text_identity
-from torchtitan_diloco.data.reading.held_out import source_names
 from torchtitan_diloco.data.reading.samples import is_verified, open_samples, require_embeddings
 from torchtitan_diloco.data.tokens import reader, source
 from torchtitan_diloco.errors import Absent, UserError

@@ -64,6 +64,9 @@ Problem = tuple[Where | None, str, str]
 
 ISLANDS = "islands"
 
+_PLACEHOLDERS: dict[str, type] = {"str": str, "int": int, "numbers": dict}
+"""The types of the required keys in arrays of tables."""
+
 FAULT_TOLERANCE = "fault_tolerance"
 _DEFAULT_SYNC_STEPS = 5
 """TorchTitan v0.2's default for ``fault_tolerance.sync_steps``."""
@@ -210,7 +213,7 @@ class Reader:
                 self.problem(here, f"must be a table, written [[{key}]], got {describe_value(entry)}")
             if values is None:
                 # Keep a placeholder, so that later indexes stay correct.
-                values = dict.fromkeys(required(table), "")
+                values = {name: _PLACEHOLDERS[kinds(table)[name].base]() for name in required(table)}
                 self.layer.bad |= {self.key(path), *(self.key((*here, name)) for name in values)}
             entries.append(table(**values))
         return entries
@@ -489,8 +492,10 @@ def declared_options(setting: str, name: str) -> type | None:
     """Import a plug-in and return its dataclass of options, if any. Raises ValueError if the plug-in is unusable."""
     options = outer_optimizer(name).options if setting == OUTER else transport_options(name)
     try:
-        if options and any((kind.item or kind).table for kind in kinds(options).values()):
-            raise TypeError("a field is a dataclass")
+        if options and any(
+            (kind.item or kind).base in ("table", "numbers") for kind in kinds(options).values()
+        ):
+            raise TypeError("a field is a dataclass or a dict")
     except (TypeError, ValueError, NameError) as error:
         raise ValueError(
             f'the plug-in "{name}" has an option of an unsupported type ({error}); use bool, int, float, str, '

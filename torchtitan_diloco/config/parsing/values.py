@@ -33,6 +33,7 @@ _MUST_BE = {
     "str": "a string",
     "choice": "a string",
     "list": "an array",
+    "numbers": "a table of numbers, such as { web = 3, code = 1 }",
     "table": "a table",
 }
 
@@ -113,6 +114,9 @@ def check_value(kind: Kind, value: Any) -> Any:
             return value
         if kind.choices:
             raise WrongValue(f"must be an array, {_one_of(kind.choices)}, got {describe_value(value)}")
+    elif kind.base == "numbers":
+        if isinstance(value, dict):
+            return _check_numbers(value)
     elif isinstance(value, str):
         if kind.base == "choice" and value not in kind.choices:
             near = nearest_choice(value, kind.choices)
@@ -135,6 +139,17 @@ def _check_items(kind: Kind, value: list[Any]) -> list[Any]:
             checked.append(check_value(kind.item, item))
         except WrongValue as e:
             raise WrongValue(f"item {i + 1} {e}") from None
+    return checked
+
+
+def _check_numbers(table: dict[str, Any]) -> dict[str, float]:
+    checked = {}
+    for name, value in table.items():
+        try:
+            checked[name] = check_value(Kind(base="float"), value)
+        except WrongValue as e:
+            hint = "; put a name that has a dot in quotes" if isinstance(value, dict) else ""
+            raise WrongValue(f"{_quoted(name)} {e}{hint}") from None
     return checked
 
 

@@ -1,5 +1,5 @@
-"""The TOML sections that TorchTitan does not have: data, island(s), lighthouse, transport, semi_sync, hub, walltime,
-slurm."""
+"""The TOML sections that TorchTitan does not have: data, stages, island(s), lighthouse, transport, semi_sync, hub,
+walltime, slurm."""
 
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, Literal
@@ -14,6 +14,7 @@ from torchtitan_diloco.config.schema.ranges import (
     GATEWAYS,
     HOST_AND_PORT,
     HTTP,
+    INNER_LR_SCALE,
     KEPT,
     MOST_WORKERS,
     NOT_EMPTY,
@@ -33,6 +34,8 @@ from torchtitan_diloco.config.schema.ranges import (
     SHELL_LINES,
     SLURM_TIME,
     SOURCE_WEIGHT,
+    STAGE_WEIGHTS,
+    TOKEN_COUNT,
     URLS,
     Agreed,
     RunWide,
@@ -48,6 +51,7 @@ from torchtitan_diloco.config.schema.semi_sync import (
     OptimizerStateConfig,
     OuterConfig,
 )
+from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
 from torchtitan_diloco.outer.registry import METHOD, TRANSPORT
 from torchtitan_diloco.outer.slots import MAX_STRETCH
@@ -139,6 +143,20 @@ class DataConfig:
     def paths(self) -> list[str]:
         """The path of each source."""
         return [source.path for source in self.sources]
+
+
+@dataclass(kw_only=True, slots=True)
+class StageTable:
+    """One [[stages]] table: settings that all islands change during the run (docs/guides/long-runs.md#train-in-stages)"""
+
+    at_tokens: Annotated[Count, TOKEN_COUNT]
+    """The merged tokens at which the stage begins, such as "8T"."""
+    weights: Annotated[dict[str, float], STAGE_WEIGHTS]
+    """Every source's weight, by the last part of its path, such as `{ web = 3, code = 1 }`."""
+    lr_scale: Annotated[float | None, INNER_LR_SCALE] = None
+    """Factor on the configured inner learning rate; absent = unchanged."""
+    sync_every: Annotated[int | None, AT_LEAST_1] = None
+    """The new `semi_sync.sync_every`; absent = unchanged."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -19,7 +19,7 @@ Marker = TypeVar("Marker")
 class Kind:
     """The type of a key. ``optional`` = may be absent (None); TOML itself has no null."""
 
-    base: Literal["bool", "int", "float", "str", "choice", "list", "table"]
+    base: Literal["bool", "int", "float", "str", "choice", "list", "numbers", "table"]
     optional: bool = False
     choices: tuple[str, ...] = ()
     item: "Kind | None" = None
@@ -42,6 +42,8 @@ def kind_of(annotation: Any) -> Kind:
         return Kind(base="choice", choices=args)
     if origin is list:
         return Kind(base="list", item=kind_of(args[0]))
+    if annotation == dict[str, float]:
+        return Kind(base="numbers")
     if is_dataclass(annotation) and isinstance(annotation, type):
         return Kind(base="table", table=annotation)
     names: dict[Any, Literal["bool", "int", "float", "str"]] = {

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.diloco import (
     LighthouseConfig,
     SemiSyncConfig,
     SlurmConfig,
+    StageTable,
     TransportConfig,
     WalltimeConfig,
 )
@@ -129,6 +130,7 @@ class RunConfig:
     debug: DebugConfig = field(default_factory=DebugConfig)
     loss: Annotated[LossConfig, KEPT] = field(default_factory=LossConfig)
     data: Annotated[DataConfig, KEPT] = field(default_factory=DataConfig)
+    stages: Annotated[list[StageTable], RunWide(OF_THE_RUN)] = field(default_factory=list)
     island: IslandConfig = field(default_factory=IslandConfig)
     lighthouse: LighthouseConfig = field(default_factory=LighthouseConfig)
     transport: TransportConfig = field(default_factory=TransportConfig)

@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.ranges import shards
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import CHAT, DATASETS, is_dataset, is_user_base
+from torchtitan_diloco.config.stages import broken_stages
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.budget import broken_budget
 from torchtitan_diloco.config.validation.errors import Broken
@@ -495,6 +496,7 @@ def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[Br
         *broken_muon(config),
         *hf_config.broken_transformers_settings(config),
         *broken_budget(config),
+        *broken_stages(config),
         *broken_decoupled(config),
         *broken_gossip(config),
         *broken_gateways(config, world),

@@ -1,7 +1,6 @@
 """Held-out data: a share of each training source, or a separate corpus."""
 
 import hashlib
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
+from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.data.corpus import Samples, Sequences, read_mixed
 from torchtitan_diloco.data.divided.index import COMMON
 from torchtitan_diloco.data.divided.parts import DividedCorpus
@@ -29,7 +29,6 @@ from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.megatron import is_megatron
 from torchtitan_diloco.errors import UserError
 
-_ENDING = re.compile(r"(/\*+)*(\.(bin|idx|ds|npy))?$")
 """The end of a path that says nothing about its corpus, as in ``web/**/*.ds``."""
 
 BLOCKS: Final = 256
@@ -210,16 +209,6 @@ class HeldOutSet:
             for name, part in named
             if len(part)
         }
-
-
-def source_names(paths: Sequence[str]) -> list[str]:
-    """Name each corpus by the shortest end of its path that is unique, since sites keep corpora in different folders."""
-    pieces = [Path(_ENDING.sub("", path)).parts for path in paths]
-    for depth in range(1, max(map(len, pieces), default=0) + 1):
-        names = [Path(*piece[-depth:]).as_posix() for piece in pieces]
-        if len(set(names)) == len(names):
-            return names
-    return [f"{index}-{Path(path).name}" for index, path in enumerate(paths)]
 
 
 def batches(

@@ -12,11 +12,12 @@ import tyro
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.divided.parts import DividedCorpus
 from torchtitan_diloco.data.reading.corpus_size import require_batch
-from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.data.reading.samples import Placement, reopen, require_embeddings
 from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams

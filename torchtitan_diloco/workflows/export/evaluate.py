@@ -13,9 +13,10 @@ import torch.distributed.checkpoint as dcp
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files, own_tokenizer
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
-from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, source_names, split
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.data.reading.samples import CORPORA, recorded_placement
 from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH

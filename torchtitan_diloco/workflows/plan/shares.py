@@ -13,6 +13,7 @@ from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.schema.semi_sync import merge_weight
+from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.data.reading.source_weights import stored_sequences, weights_if_known, weights_of
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.quorum import low_weight_warning, weights
@@ -154,7 +155,6 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
     ]
     if not views:
         return []
-    from torchtitan_diloco.data.reading.held_out import source_names  # slow: imports Arrow
     from torchtitan_diloco.data.reading.streams import shares_of
 
     paths = {path for view, _ in views for path in view.data.paths}

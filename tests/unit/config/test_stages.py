@@ -1,0 +1,64 @@
+"""[[stages]] in a run's file."""
+
+from pathlib import Path
+
+import pytest
+
+from torchtitan_diloco.config.load import ConfigError, load_config, to_toml
+from torchtitan_diloco.config.stages import Stage, stages_of
+
+RUN = """
+[training]
+tokens = "11B"
+[[data.sources]]
+path = "data/web.auto-00000000"
+[[data.sources]]
+path = "data/code.bin"
+weight = 0
+[[stages]]
+at_tokens = "8B"
+weights = { code = 1, web = 3 }
+[[stages]]
+at_tokens = 1e10
+weights = { "web.auto-12345678" = 0, code = 0.5 }
+lr_scale = 0.8
+sync_every = 40
+"""
+
+
+def written(folder: Path, text: str) -> Path:
+    file = folder / "run.toml"
+    file.write_text(text)
+    return file
+
+
+def test_stages_have_tokens_and_weights_in_the_order_of_the_sources(tmp_path: Path) -> None:
+    config = load_config(written(tmp_path, RUN)).config
+    assert stages_of(config) == [Stage(8 * 10**9, (3, 1)), Stage(10**10, (0, 0.5), 0.8, 40)]
+    assert load_config(written(tmp_path, to_toml(config))).config.stages == config.stages
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        ("code = 1,", "cod = 1,", 'stages[0].weights: "cod" names no source; the sources are "web", "code"'),
+        ("code = 1,", "", 'stages[0].weights: lacks "code"'),
+        ("code = 1,", "code.x = 1,", "put a name that has a dot in quotes"),
+        ("code = 1,", 'code = "1",', '"code" must be a number'),
+        ("code = 1,", "code = -1,", "stages[0].weights: must be from 0 to 1e9"),
+        ("code = 0.5", "code = 0", "and not all 0"),
+        ("code = 0.5", "code = 1, web = 1", "names a source twice"),
+        ("{ code = 1, web = 3 }", "[3, 1]", "must be a table of numbers"),
+        ("weights = { code = 1, web = 3 }", "", "stages[0].weights: is missing"),
+        ('at_tokens = "8B"', "", "stages[0].at_tokens: is missing"),
+        ("1e10", "8e9", "stages[1].at_tokens: (8,000,000,000) must be above"),
+        ("1e10", '"11B"', "must be below training.tokens"),
+        ('tokens = "11B"', "", "set training.tokens"),
+        ("0.8", "0", "stages[1].lr_scale: must be greater than 0"),
+    ],
+)
+def test_a_wrong_stage_is_refused_once(tmp_path: Path, old: str, new: str, error: str) -> None:
+    with pytest.raises(ConfigError) as refusal:
+        load_config(written(tmp_path, RUN.replace(old, new)))
+    (line,) = str(refusal.value).splitlines()
+    assert error in line
