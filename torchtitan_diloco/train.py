@@ -49,6 +49,7 @@ from torchtitan_diloco.net.reachability import await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
 from torchtitan_diloco.observe.milestone_command import HANDS_OVER, IslandPublisher, following, runs_at_island
 from torchtitan_diloco.observe.reading import HUB, SHORT_JOB, read_state
+from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.store.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths
@@ -384,9 +385,8 @@ class IslandProcess:
         def is_stopping() -> bool:
             return is_draining() or (not waits and is_done())
 
-        with following(
-            config.milestones, IslandPublisher(config, folder, is_stopping, hides_gpus=True)
-        ) as finish:
+        publisher = IslandPublisher(config, folder, is_stopping, hides_gpus=True)
+        with following(config.milestones, publisher, ScoreCurves.of(config)) as finish:
             yield
             if is_done():
                 finish(is_stopping)

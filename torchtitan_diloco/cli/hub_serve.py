@@ -18,6 +18,7 @@ from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED, Heartbeat, push_failure, supervise
 from torchtitan_diloco.net.tokens import fall_back_to, token_path
 from torchtitan_diloco.observe.milestone_command import SETTING, HubPublisher, following
+from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.store.hub_state import claim
@@ -220,8 +221,9 @@ def serve(
     if config.alerts.ping_file:
         server.service.beside.append(Pings(config.alerts).run)
     publisher = HubPublisher(hub_folder(config), server.is_stopping)
+    commands = following(config.milestones, publisher, ScoreCurves.of(config))
     try:
-        with without_repeats(), mirrors.running(), following(config.milestones, publisher):
+        with without_repeats(), mirrors.running(), commands:
             server.run()
     except Fenced as fenced:
         raise Replaced(str(fenced)) from None

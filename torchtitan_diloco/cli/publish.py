@@ -17,6 +17,7 @@ from torchtitan_diloco.observe.milestone_command import (
     Publisher,
     following,
 )
+from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.folder import MilestonesPaths
 from torchtitan_diloco.store.milestones import MilestoneCommandProgress, progress_in
 from torchtitan_diloco.util.process import require_program
@@ -69,7 +70,7 @@ def main(argv: Sequence[str]) -> int:
             "directory on the hub's host, or give the --island of this site"
         )
     print(f"the output of {SETTING} goes to {MilestonesPaths(publisher.folder).log}", flush=True)
-    with following(config.milestones, publisher, by_hand=True) as finish:
+    with following(config.milestones, publisher, ScoreCurves.of(config), by_hand=True) as finish:
         finish(lambda: stop.count)
     progress = progress_in(publisher.folder) or MilestoneCommandProgress()
     if publisher.waiting(progress):

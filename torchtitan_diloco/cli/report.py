@@ -87,7 +87,7 @@ def main(argv: list[str]) -> int:
             run.name = printable(source)
     comparison = Comparison(list(runs.values()), options.target_loss)
     settings = differing_settings(runs)
-    write("--output", options.output, render_page(comparison.page([settings] if settings.rows else [])))
+    write("--output", options.output, render_page(comparison.page([settings])))
     if options.csv:
         for suffix, text in comparison.csv_files().items():
             write("--csv", options.csv.with_stem(options.csv.stem + suffix), text)
@@ -98,6 +98,7 @@ def main(argv: list[str]) -> int:
             *brief_grid(table, console.width, BRIEF),
             table.caption,
             *brief_grid(comparison.sources(), console.width),
+            *brief_grid(comparison.scores(), console.width),
             *brief_grid(comparison.node_hours(), console.width),
             *warning_lines([*map(printable, skipped), *comparison.warnings()]),
         )

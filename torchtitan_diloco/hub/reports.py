@@ -47,6 +47,7 @@ from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.store.folder import HubPaths
+from torchtitan_diloco.store.scores import Scored, load_scores
 from torchtitan_diloco.util.runtime import ThreadFailure, describe_failure
 from torchtitan_diloco.util.units import duration
 
@@ -98,6 +99,7 @@ class Reports:
             service.hub.run, folder, cert, backlog=self._backlog, spools=lambda: list(self._spools)
         )
         self._for_islands: dict[str, str] = {}  # the alerts that a site cannot find in its own folder
+        self._scores: list[Scored] = []
 
     def serve(self) -> None:
         """Add the monitoring routes and background tasks to the service."""
@@ -140,6 +142,7 @@ class Reports:
         run.expect()
         run.hub = self._health.report()
         run.hub_state = self._state()
+        run.scores = self._scores
         for island, watch in run.hub_state.watches.items():
             if (known := run.islands.get(island)) and known.unmerged_s is not None:
                 known.unmerged_s = watch.unmerged_s
@@ -197,11 +200,12 @@ class Reports:
         self._save(running=False)
 
     def _save(self, running: bool = True) -> None:
-        """Store the hub's own report and state, and the reports of the islands that changed."""
+        """Store the hub's own report and state, and the reports of the islands that changed. Read the scores."""
         try:
             self._health.check(running)
             if self._folder:
                 save_hub_state(self._folder, self._state())
+                self._scores = load_scores(self._folder)
         except OSError as error:
             self._warn(f"cannot store the hub's report in {self._folder}: {error.strerror}")
         for island, received in self._latest.copy().items():

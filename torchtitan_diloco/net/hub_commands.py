@@ -3,7 +3,6 @@
 These are `rollback`, `amend URL` and `hub evict`, and the request for the run spec.
 """
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal, TypeVar
 
@@ -18,10 +17,10 @@ from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.net.tokens import TokenFile
-from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, TOKENS, WEIGHTS
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.commit_marker import Files
+from torchtitan_diloco.store.milestones import tokens_in
 from torchtitan_diloco.util.schema import Natural
 
 ROLLBACK_ROUTE = "/rollback"
@@ -58,13 +57,7 @@ class RollbackTarget(msgspec.Struct, frozen=True):
     def of(
         cls, step: int, state: Mapping[str, Any], kept_as: str, files: Files | None = None
     ) -> "RollbackTarget":
-        """The fragments count by the size of their anchors in ``files``, as in `status`; without those, equally."""
-        counts = [fragment["tokens"] for fragment in state["fragments"]]
-        sizes = Counter[str]()
-        for name, (size, _) in (files or {}).items():
-            sizes[name.removesuffix(".safetensors").partition("@")[0]] += size
-        tokens = merged_tokens(counts, [sizes[f"anchor.{i}"] or 1 for i in range(len(counts))])
-        return cls(step, state["slot"], tokens, kept_as)
+        return cls(step, state["slot"], tokens_in(state, files or {}), kept_as)
 
 
 class RollbackHistory(msgspec.Struct, frozen=True):

@@ -22,7 +22,9 @@ import msgspec
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import unwritable
+from torchtitan_diloco.observe.milestone_scores import ScoreKeeper
 from torchtitan_diloco.observe.reading import read_state
+from torchtitan_diloco.observe.score_curves import NO_CURVES, ScoreCurves
 from torchtitan_diloco.observe.summary.folder import load_hub_report, save_hub_report
 from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
@@ -112,6 +114,9 @@ class Publisher:
         """List the milestones of the run's history, in the order in which they were written."""
         return sorted(list_milestones(self.folder), key=lambda one: one.time)
 
+    def score_keeper(self, curves: ScoreCurves) -> ScoreKeeper:
+        return ScoreKeeper(self.folder.parent, None, curves)
+
     def report(self, alert: str) -> None:
         """Raise the alert, or end it with ""."""
 
@@ -181,6 +186,9 @@ class IslandPublisher(Publisher):
             if not (one.outer and (known.has_lost(one.outer) or is_discarded(one.outer, rollbacks, one.step)))
         ]
 
+    def score_keeper(self, curves: ScoreCurves) -> ScoreKeeper:
+        return ScoreKeeper(self._island, self._checkpoints, curves)
+
     def describe_lack(self) -> str:
         """Say what the user has to do if this island ``lacks_final_model``."""
         text = (
@@ -209,7 +217,9 @@ class IslandPublisher(Publisher):
 
 
 @contextmanager
-def following(config: MilestonesConfig, publisher: Publisher, *, by_hand: bool = False) -> Iterator[Finish]:
+def following(
+    config: MilestonesConfig, publisher: Publisher, curves: ScoreCurves = NO_CURVES, *, by_hand: bool = False
+) -> Iterator[Finish]:
     """Run the command, if there is one, for the new milestones. Leaving the context kills it, and reports what is left.
 
     Args:
@@ -222,17 +232,20 @@ def following(config: MilestonesConfig, publisher: Publisher, *, by_hand: bool =
     if not config.command:
         yield lambda should_stop: None
         return
-    with closing(MilestoneCommand(config, publisher, by_hand)) as command:
+    with closing(MilestoneCommand(config, publisher, curves, by_hand)) as command:
         yield command.finish
 
 
 class MilestoneCommand:
     """The thread of ``following``."""
 
-    def __init__(self, config: MilestonesConfig, publisher: Publisher, by_hand: bool) -> None:
+    def __init__(
+        self, config: MilestonesConfig, publisher: Publisher, curves: ScoreCurves, by_hand: bool
+    ) -> None:
         self._config = config
         self._publisher = publisher
         self._folder = publisher.folder
+        self._scores = publisher.score_keeper(curves)
         self._environment = _login_variables(os.environ)
         usable = publisher.usable()
         times = [0.0, *(one.time for one in usable)]
@@ -300,6 +313,10 @@ class MilestoneCommand:
                     if is_last or self._publisher.knows_history():
                         self._handle_all()
                         seen = listed
+                if self._scores.is_due(is_last):
+                    with _locked(MilestonesPaths(self._folder).log) as is_ours:
+                        if is_ours:
+                            self._scores.follow()
 
     def _handle_all(self) -> None:
         while not self._must_stop():
@@ -336,6 +353,7 @@ class MilestoneCommand:
                 break
         if not problem:
             progress.succeed(milestone.step, milestone.outer)
+            problem = self._scores.collect(milestone)
         progress.done = milestone.time
         progress.failure = self._describe(milestone.step, problem)
         self._save()
@@ -361,6 +379,7 @@ class MilestoneCommand:
             "DILOCO_MILESTONE_PATH": str(milestone.path),
             "DILOCO_MILESTONE_STEP": str(milestone.step),
             "DILOCO_DISCARDED_STEPS": " ".join(map(str, discarded)),
+            "DILOCO_SCORES_PATH": self._scores.new_path(milestone),
         }
         timeout = "milestones.timeout_s", self._config.timeout_s
         is_over = threading.Event()

@@ -23,6 +23,9 @@ logger = logging.getLogger(__name__)
 SELECTORS = ("WANDB_RESUME_FROM", "WANDB_FORK_FROM")
 """Variables that select a W&B run by themselves."""
 
+DISCARDED_TAG = "rolled-back"
+"""Tag of a W&B run whose last steps a rollback has discarded."""
+
 COPIED_POINTS = 2000
 """Limit on the points that are copied per curve, because the island waits meanwhile."""
 
@@ -36,20 +39,24 @@ class WandbWriter:
 
     Attributes:
         folder: The island's folder, which stores the identity.
+        island: None for the writer of the milestones' scores, which has a folder of its own.
         rank: This rank, if every rank logs.
         rollbacks: The number of W&B runs that it has left after a rollback.
     """
 
     folder: Path
     run_name: str
-    island: int
-    islands: int
+    island: int | None
+    islands: int = 1
     rank: int | None = None
     rollbacks: int = 0
 
     @property
     def path(self) -> Path:
         return IslandPaths(self.folder).wandb(self.rank)
+
+    def history(self) -> "MetricHistory":
+        return MetricHistory(self.path.with_suffix(".jsonl"))
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables for TorchTitan's W&B logger. An empty one is to be unset.
@@ -58,8 +65,9 @@ class WandbWriter:
         """
         env = os.environ
         token, group = self._identity()
-        writer = island_name(self.island) + ("" if self.rank is None else f"-rank-{self.rank}")
-        suffix = f"-{writer}" if self.islands > 1 or self.island > 0 or self.rank is not None else ""
+        writer = "scores" if self.island is None else island_name(self.island)
+        writer += "" if self.rank is None else f"-rank-{self.rank}"
+        suffix = f"-{writer}" if self.islands > 1 or self.island != 0 or self.rank is not None else ""
         later = f"-rollback-{self.rollbacks}" if self.rollbacks else ""
         name = env.get("WANDB_RUN_NAME") or env.get("WANDB_NAME")
         run_id = env.get("WANDB_RUN_ID")

@@ -27,6 +27,8 @@ from typing import Self, overload
 
 MILESTONES = "milestones"
 """The subfolder of the hub's folder, and of an island's checkpoint folder, that holds the milestones."""
+SCORES = "scores.json"
+"""The file in the folder of the hub, or of an island, with the scores that ``milestones.command`` has left there."""
 DISCARDED = "discarded"
 """The subfolder beside checkpoints, milestones or the hub's state for those of abandoned histories.
 
@@ -290,6 +292,8 @@ class MilestonesPaths(_Folder):
 
     log = Entry("command.log")
     """The command's output."""
+    scores = Entry("command.scores")
+    """The files of scores that the latest command has written."""
     progress = Entry("command.json")
     """How far the command has come."""
     skipped = Entry("command.skipped")

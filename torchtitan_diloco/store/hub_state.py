@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.store.folder import ANY_STEP, HubPaths, StepPaths, step_of
+from torchtitan_diloco.store.folder import ANY_STEP, SCORES, HubPaths, IslandPaths, StepPaths, step_of
 from torchtitan_diloco.store.migrations.settings import defaults_of, migrate_terms
 from torchtitan_diloco.util.files import write_whole
 
@@ -31,6 +31,8 @@ _CONTENT = (
     HubPaths.milestones,
     HubPaths.reports,
     HubPaths.discarded,
+    SCORES,
+    IslandPaths.tensorboard,  # the curves of the scores
 )
 
 

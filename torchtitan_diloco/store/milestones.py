@@ -11,6 +11,7 @@ import logging
 import os
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ import msgspec
 import xxhash
 
 from torchtitan_diloco.errors import Damaged, Finding, UserError
+from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.history.lineage import State as Description
 from torchtitan_diloco.outer.history.lineage import is_ancestor
 from torchtitan_diloco.outer.slots import SlotClock
@@ -287,6 +289,15 @@ def global_tensors(outer: Description) -> list[str]:
     ]
 
 
+def tokens_in(outer: Description, files: Files) -> int:
+    """Return a state's merged tokens. Its fragments count by the size of their anchors in ``files``, or else equally."""
+    counts = [fragment["tokens"] for fragment in outer["fragments"]]
+    sizes = Counter[str]()
+    for name, (size, _) in files.items():
+        sizes[name.removesuffix(".safetensors").partition("@")[0]] += size
+    return merged_tokens(counts, [sizes[f"anchor.{i}"] or 1 for i in range(len(counts))])
+
+
 def write_description(folder: Path, description: Mapping[str, Any], tensors: Files) -> Files:
     """Write ``outer.json`` for the files ``tensors``, and return all files. Raises OSError."""
     text = json.dumps({**description, "tensors": tensors}, indent=1).encode()
@@ -327,7 +338,7 @@ class MilestoneCommandProgress(msgspec.Struct):
         return sorted(
             each
             for each, state in self.begun.items()
-            if each > step or (state and outer and not _precedes(state, outer))
+            if each > step or (state and outer and not precedes(state, outer))
         )
 
     def succeed(self, step: int, outer: Description | None) -> None:
@@ -346,7 +357,7 @@ def ancestry(outer: Description | None) -> dict[str, Any] | None:
     return kept | {"fragments": fragments}
 
 
-def _precedes(earlier: Description, later: Description) -> bool:
+def precedes(earlier: Description, later: Description) -> bool:
     # An amendment of a stopped run can divide the model into other fragments, whose lineages cannot be compared.
     return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
 

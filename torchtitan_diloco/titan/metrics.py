@@ -22,16 +22,13 @@ from torchtitan.tools import utils
 
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.observe.scores import Score, scores, source_fields
-from torchtitan_diloco.observe.wandb_run import MetricHistory, WandbWriter, exported, thinned
+from torchtitan_diloco.observe.wandb_run import DISCARDED_TAG, WandbWriter, exported, thinned
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.titan.api import DIMS, LoggerContainer, MetricsProcessor
 from torchtitan_diloco.titan.api import metrics as upstream
 from torchtitan_diloco.titan.model.loss import last_stage_loss
 
 logger = logging.getLogger(__name__)
-
-DISCARDED_TAG = "rolled-back"
-"""Tag of a W&B run whose last steps a rollback has discarded."""
 
 
 class OuterMetrics:
@@ -127,7 +124,7 @@ class WandbCurves(upstream.BaseLogger):
     def __init__(self, writer: WandbWriter, build: Callable[[], upstream.BaseLogger]) -> None:
         self._writer = writer
         self._build = build
-        self._history = MetricHistory(writer.path.with_suffix(".jsonl"))
+        self._history = writer.history()
         self._is_resumed = writer.path.exists()
         self._logger = self._open()
 

@@ -46,6 +46,7 @@ from torchtitan_diloco.store.events import ALL_REJECTED
 from torchtitan_diloco.store.folder import ANY_ISLAND, HubPaths, IslandPaths, RunPaths
 from torchtitan_diloco.store.migrations import records as migrations
 from torchtitan_diloco.store.rollbacks import requested_rollbacks
+from torchtitan_diloco.store.scores import load_scores, not_rolled_back, one_history
 from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
@@ -84,11 +85,13 @@ class RunFolder:
                 report = log.report(now)
                 stored[i] = stored[i].followed_by(now, report) if i in stored else Received(now, report)
             islands = dict(self._awaited(now)) | {i: received.aged(now) for i, received in stored.items()}
+            homes = [self._path, RunPaths(self._path).hub, *RunPaths(self._path).island_folders().values()]
+            scores = one_history(one for home in homes for one in load_scores(home))
         except OSError as error:
             raise UserError(f"{error.filename or self._path} cannot be read: {error.strerror}") from None
         path = self._path.resolve()
         named = path.parent if path.name == RunPaths.hub and not self._logs else path
-        run = Run(os.fsencode(named.name).decode(errors="replace"), islands)
+        run = Run(os.fsencode(named.name).decode(errors="replace"), islands, scores=scores)
         run.hub = load_hub_report(RunPaths(self._path).hub, now) or load_hub_report(self._path, now)
         run.hub_state = load_hub_state(RunPaths(self._path).hub, now) or load_hub_state(self._path, now)
         with suppress(OSError):  # the file exists only after a failure
@@ -181,6 +184,7 @@ def combine(views: Sequence[Run]) -> Run:
     states = filter(None, (view.hub_state for view in views))
     run.hub_state = max(states, key=lambda state: state.at, default=None)
     run.lighthouse_alert = max((view.lighthouse_alert for view in views), default="")
+    run.scores = one_history(one for view in views for one in view.scores)
     run.expect()
     apply_rollbacks(run)
     mark_retired(run)
@@ -271,11 +275,12 @@ def _load(path: Path, kind: type[T]) -> T | None:
 
 
 def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
-    """Replace the reports that lack a rollback which is ``known``, or which the hub or another island has followed."""
+    """Apply the rollbacks that are ``known``, or that the hub or an island has followed, to all reports and scores."""
     steps = {rollback.generation: rollback.step for rollback in known}
     steps |= run.hub_state.rollbacks if run.hub_state else {}
     for summary in run.summaries().values():
         steps |= summary.rollbacks
+    run.scores = not_rolled_back(run.scores, steps)
     for island, summary in run.summaries().items():
         followed = max(summary.rollbacks, default=0)
         if missed := {generation: step for generation, step in steps.items() if generation > followed}:

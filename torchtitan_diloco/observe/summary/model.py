@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.monitoring import QUEUE_S, STARTUP_S, Alert
 from torchtitan_diloco.observe.summary.watch import Watch
 from torchtitan_diloco.observe.token_counts import TokenCounts
 from torchtitan_diloco.store.migrations import records as migrations
+from torchtitan_diloco.store.scores import Scored
 from torchtitan_diloco.util.durations import usual_s
 
 POINTS = 128
@@ -461,6 +462,7 @@ class Run(Struct):
     Attributes:
         lighthouse_alert: The failure of a thread in the Lighthouse, if that shares the run's folder.
         marked: The islands as that Lighthouse knows them. They add the run's end, and alerts about the other sites.
+        scores: Those of its milestones, oldest first.
     """
 
     name: str
@@ -469,6 +471,7 @@ class Run(Struct):
     hub_state: HubState | None = None
     lighthouse_alert: str = ""
     marked: dict[int, IslandReport] = {}
+    scores: list[Scored] = []
 
     def expect(self, count: int = 0) -> None:
         """Add the missing islands, up to ``count`` or the number that the others name, and sort by id."""

@@ -18,8 +18,10 @@ from torchtitan_diloco.observe.views.page import (
     page_content,
     stems,
     table_panel,
+    table_panels,
     time_axis,
 )
+from torchtitan_diloco.observe.views.scores import latest_score_table, score_charts, score_rows
 from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import run_status, warnings_of
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, percent, to_csv
@@ -70,6 +72,9 @@ class Comparison:
 
     def sources(self) -> Table:
         return held_out_source_table([one.run for one in self._runs])
+
+    def scores(self) -> Table:
+        return latest_score_table([one.run for one in self._runs])
 
     def node_hours(self) -> Table:
         rows = [{"run": one.run.name, **row} for one in self._runs for row in run_status(one.run)["islands"]]
@@ -129,24 +134,28 @@ class Comparison:
 
     def page(self, more: Sequence[Table] = ()) -> Json:
         timelines = [RunCharts(one.run).timeline(f"Timeline: {one.run.name}") for one in self._runs]
-        sources = [table_panel(found) for found in (self.sources(), self.node_hours()) if found.rows]
         panels = [
             table_panel(self.decision()),
-            *map(table_panel, more),
-            *sources,
+            *table_panels(*more, self.sources(), self.node_hours()),
             *self._charts("held-out"),
             *self._charts("training"),
+            *score_charts([one.run for one in self._runs]),
+            *table_panels(self.scores()),
+            *timelines,
+            table_panel(self.faults()),
+            *table_panels(self.stops()),
         ]
         names = ", ".join(one.run.name for one in self._runs)
-        panels += [*timelines, table_panel(self.faults())]
-        if (stops := self.stops()).rows:
-            panels.append(table_panel(stops))
         return page_content("Run report", names, list(self.warnings()), panels)
 
     def csv_files(self) -> dict[str, str]:
         """Return the CSV documents, by the suffix of their file names."""
-        decision, sources = self.decision().rows, self.sources().rows
-        nodes = self.node_hours()
+        decision = self.decision().rows
+        optional = {
+            "-sources": self.sources(),
+            "-node-hours": self.node_hours(),
+            "-scores": self.scores()._replace(rows=score_rows([one.run for one in self._runs])),
+        }
         curves = [
             {"run": one.run.name, "metric": metric} | point._asdict()
             for one in self._runs
@@ -157,12 +166,10 @@ class Comparison:
             "": to_csv(list(decision[0]), decision),
             "-curves": to_csv(["run", "metric", *Point._fields], curves),
             "-faults": to_csv([column.key for column in FAULTS], self._interruptions()),
-            **({"-sources": to_csv(list(sources[0]), sources)} if sources else {}),
-            **(
-                {"-node-hours": to_csv([each.key for each in nodes.columns], nodes.rows)}
-                if nodes.rows
-                else {}
-            ),
+        } | {
+            suffix: to_csv([column.key for column in table.columns], table.rows)
+            for suffix, table in optional.items()
+            if table.rows
         }
 
     def _row(self, one: Progress) -> Row:

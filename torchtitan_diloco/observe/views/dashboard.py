@@ -22,9 +22,11 @@ from torchtitan_diloco.observe.views.page import (
     page_content,
     stems,
     table_panel,
+    table_panels,
     time_axis,
     trace_fields,
 )
+from torchtitan_diloco.observe.views.scores import score_charts, score_table
 from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import (
     headline,
@@ -61,9 +63,14 @@ def dashboard(run: Run) -> Json:
     """Return the content of the page."""
     status, charts = run_status(run), RunCharts(run)
     islands = table_panel(status_table(status)) | {"notes": island_notes(status)}
-    panels = [islands, charts.timeline(), *charts.curves(), charts.lost_time()]
-    panels[2:2] = [
-        table_panel(each) for each in (token_table(status), node_table(status["islands"])) if each.rows
+    panels = [
+        islands,
+        charts.timeline(),
+        *table_panels(token_table(status), node_table(status["islands"])),
+        *charts.curves(),
+        *score_charts([run]),
+        *table_panels(score_table(status)),
+        charts.lost_time(),
     ]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
     page = page_content(run.name, headline(status, with_progress=False), [*alerts, *remarks(status)], panels)

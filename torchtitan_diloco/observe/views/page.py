@@ -93,6 +93,11 @@ def table_panel(source: Table) -> Json:
     }
 
 
+def table_panels(*tables: Table) -> list[Json]:
+    """Return the panels of the tables that have rows."""
+    return [table_panel(table) for table in tables if table.rows]
+
+
 def page_content(title: str, subtitle: str, warnings: Sequence[str], panels: Sequence[Json]) -> Json:
     return {"title": title, "subtitle": subtitle, "warnings": warnings, "panels": panels}
 

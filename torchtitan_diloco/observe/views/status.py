@@ -120,6 +120,7 @@ def run_status(run: Run) -> dict[str, Any]:
         **tokens.token_fields(tokens.run_account(run, accounts)),
         **completion.budget_fields(run),
         "islands": islands,
+        "scores": [{"step": one.step, "tokens": one.tokens, "scores": one.scores} for one in run.scores],
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
     }

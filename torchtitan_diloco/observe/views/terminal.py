@@ -12,6 +12,7 @@ from rich.text import Text
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.completion import node_table
 from torchtitan_diloco.observe.views.losses import held_out_island_table
+from torchtitan_diloco.observe.views.scores import score_table
 from torchtitan_diloco.observe.views.status import (
     FINISHED,
     NEEDS_ATTENTION,
@@ -44,6 +45,7 @@ BRIEF = (
     "stall_share",
 )  # fmt: skip
 """The columns of `status` without --details, the most important first."""
+BRIEF_SCORES = 6
 
 
 def wide_console() -> Console:
@@ -73,6 +75,10 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
 def _brief_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
     yield from brief_grid(status_table(status), width, BRIEF)
     yield from brief_grid(node_table(status["islands"]), width)
+    if (scores := score_table(status)).rows:
+        yield from grids(scores.columns, scores.rows[:BRIEF_SCORES], min(width, WIDTH))
+    if len(scores.rows) > BRIEF_SCORES:
+        yield f"--details shows all {len(scores.rows):,} scores"
 
 
 def _all_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
@@ -81,6 +87,7 @@ def _all_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
         token_table(status),
         node_table(status["islands"]),
         held_out_island_table(status),
+        score_table(status),
     ):
         if table.rows:
             yield from grids(table.columns, table.rows, width)

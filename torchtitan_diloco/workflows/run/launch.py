@@ -26,6 +26,7 @@ from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Fin
 from torchtitan_diloco.net.tokens import fall_back_to
 from torchtitan_diloco.observe.milestone_command import HubPublisher, following
 from torchtitan_diloco.observe.reading import anchor_agreement
+from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.observe.views.alerts import has_diverged
@@ -345,7 +346,8 @@ def _supervise(
     if server is not None and not config.milestones.command:
         forget_command(place)
     publisher = HubPublisher(hub_folder(config), lambda: edges.stop.count)
-    commands = following(config.milestones, publisher) if has_milestones else nullcontext()
+    curves = ScoreCurves.of(config, run_id)
+    commands = following(config.milestones, publisher, curves) if has_milestones else nullcontext()
     with (
         View(console, islands, header=header, steps=_last_steps(config, request.ranks)) as view,
         commands as finish,
