@@ -1,13 +1,13 @@
 """What an island tells its peers, so that they can train on while it is stalled instead of waiting for a timeout."""
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Literal
 
 from torchtitan_diloco.outer.outage import STUCK_S, ActivityReport, Outage
-from torchtitan_diloco.util.durations import usual_s
+from torchtitan_diloco.util.durations import UsualDuration
 from torchtitan_diloco.util.runtime import time
 
 Task = Literal["step", "send", "apply", "validation"]
@@ -34,7 +34,7 @@ class Activity:
     """
 
     def __init__(self) -> None:
-        self._durations: dict[Task, deque[float]] = defaultdict(partial(deque, maxlen=TIMED_TASKS))
+        self._durations: dict[Task, UsualDuration] = defaultdict(partial(UsualDuration, TIMED_TASKS))
         self._busy_until = time.monotonic()
         self._steady_since = time.monotonic()
         self._has_stalled = False
@@ -51,12 +51,12 @@ class Activity:
 
     @contextmanager
     def during(self, task: Task) -> Iterator[None]:
-        durations = self._durations[task]
+        usual = self._durations[task]
         first_s = 0.0 if task == "step" and self._is_late else FIRST_S[task]
-        self.mark(MARGIN * usual_s(durations) if durations else first_s)
+        self.mark(MARGIN * usual.seconds or first_s)
         began = time.monotonic()
         yield
-        durations.append(time.monotonic() - began)
+        usual.add(time.monotonic() - began)
         self.mark()
 
     def mark(self, busy_s: float = 0.0) -> None:
@@ -80,7 +80,7 @@ class Activity:
     @property
     def step_s(self) -> float:
         """The usual duration of an inner step, or 0 before the first."""
-        return usual_s(list(self._durations["step"]))
+        return self._durations["step"].seconds
 
     def suspend_outage(self) -> Outage:
         """Forget the outage, and return it."""

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from torchtitan_diloco.outer.history.amendments import LAST_STEP, TOKENS, Amendment, Changes
 
 _CONFIGURED, _END = "budget-", "end-"  # prefixes of ids; within a slot, the end sorts after every request
+LEAST_SHARE = 0.9
+"""The run goes on until every fragment can end with this share of the budget."""
 
 Budgets = tuple[tuple[str, int], ...]
 """The id and the value of each budget that a history has adopted, in that order."""
@@ -125,5 +127,8 @@ def is_spent(budget: int, counts: Sequence[int], sizes: Sequence[int], latest: i
     The fragments take turns, so on average they lag almost half a sync interval behind the one that has just merged
     ``latest`` tokens. Their final slots merge that much, but take none of them past the fragment that is ahead.
     """
+    # An island that stops after an outage can leave its steps in only some fragments.
+    if min(counts) + latest < LEAST_SHARE * budget:
+        return False
     pending = latest * (len(counts) - 1) // (2 * len(counts))
     return min(max(counts), merged_tokens(counts, sizes) + pending) >= budget

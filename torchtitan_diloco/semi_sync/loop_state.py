@@ -149,7 +149,7 @@ class LoopState:
         alpha = self.setup.config.mix_alpha
         snapshot = flight.snapshot
         # A token budget can end the run at a slot that was sent earlier. No delta would carry the steps since.
-        if snapshot is None or (flight.sent and self.is_final(flight)):
+        if snapshot is None or (flight.sent and self.is_final(flight.slot)):
             self.begin_at_anchor(index, alpha)
         else:
             fragment = self.fragments[index]
@@ -270,9 +270,9 @@ class LoopState:
         """Return whether the outcome of a pending sync is still unknown."""
         return any(not flight.landed for flight in self.flights)
 
-    def is_final(self, flight: PendingSync) -> bool:
-        """Return whether the run has no later slot for the fragment."""
-        return flight.slot + len(self.fragments) >= self.clock.slots
+    def is_final(self, slot: int) -> bool:
+        """Return whether the run has no later slot for the same fragment."""
+        return slot + len(self.fragments) >= self.clock.slots
 
     def complete(self) -> bool:
         return not (self.flights or self.is_reopened) and self.next_slot >= self.clock.slots

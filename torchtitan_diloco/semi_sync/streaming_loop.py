@@ -218,12 +218,10 @@ class StreamingLoop:
         """
         loop = self._loop
         is_late = step - loop.clock.due(slot) > loop.own_interval(slot) / 2
-        is_final = slot + len(loop.fragments) >= loop.clock.slots
         # Once one fragment has sent its delta, all others follow, or one of them could be passed again and again.
-        is_carrying = self.last_empty_slot is not None and 1 < slot - self.last_empty_slot <= len(
-            loop.fragments
-        )
-        if not (loop.trains_through_faults and is_late) or is_final or is_carrying:
+        since_empty = 0 if self.last_empty_slot is None else slot - self.last_empty_slot
+        is_carrying = 1 < since_empty <= len(loop.fragments)
+        if not (loop.trains_through_faults and is_late) or loop.is_final(slot) or is_carrying:
             return False
         # Where an empty slot takes minutes, the outage's steps are merged first.
         return self._calls.ask(lambda gateway: gateway.transport.is_prompt)
@@ -357,7 +355,7 @@ class StreamingLoop:
             return "duplicate"
         if flight.sent is None:
             return "overwrite"
-        return "run_ended" if self._loop.is_final(flight) else "stale"
+        return "run_ended" if self._loop.is_final(flight.slot) else "stale"
 
     def _is_rejected(self, outcome: Outcome) -> bool:
         return outcome.status in ("committed", "failed") and self._loop.setup.island in outcome.rejected

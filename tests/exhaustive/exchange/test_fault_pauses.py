@@ -12,6 +12,7 @@ from tests.helpers.liveness.lighthouse import LIGHTHOUSE
 from tests.helpers.liveness.paced import PacedCampaign
 from tests.helpers.liveness.pauses import EVERY, PAUSE_S, REJOIN_S, SHAPES, StepTimes
 from tests.helpers.liveness.search import with_defaults
+from torchtitan_diloco.outer.outage import STUCK_S
 from torchtitan_diloco.semi_sync import session, streaming_gateway
 
 
@@ -110,6 +111,15 @@ def test_the_healthy_islands_pause_for_seconds_and_lose_nothing(tmp_path, fault,
             assert run.merged_at[site.island.id] > run.clock.now - 1.5 * EVERY
             assert not any(flight.overdue for flight in site.method.loop.flights), "the backlog is gone"
         run.require_one_history()
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_nobody_waits_for_an_island_that_is_known_to_be_dead(tmp_path, shape):
+    with training(tmp_path, shape, step_s=(1.0, 1.0)) as run:
+        began = run.clock.now
+        run.kill(run.sites[1])
+        run.clock.run(100)
+        assert run.times.longest_pause(run.sites[0], began) < STUCK_S
 
 
 @pytest.mark.parametrize("fault", ["kill and restart", "walltime"])

@@ -62,7 +62,10 @@ DEFAULT_REGRESSIONS = (
     2742,  # islands that have just joined would train far past the budget's end, which another one foresees
     2774,  # a delta that carries an outage spends the budget, while the next fragment's slot has been passed
     2780,  # a rollback undoes a delta that has carried an outage, in an account that remembers only some merges
+    2999,  # `amend` lowers the budget, which ends the run at a stuck slot
     3108,  # a fast island is late for most slots, because a far slower one takes a step between any two
+    3207,  # a fork sends a slot again with more tokens, and then loses against the history with its first delta
+    3231,  # an island stops when only one fragment has merged its steps of an outage
 )
 
 

@@ -769,6 +769,14 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         # A site that overtakes after a crash cannot learn whether the winner has the deltas that it had last sent.
         return estimate + site.unsettled[index]
 
+    def foreseeable_end(self, site):
+        # A lower budget from another site's `amend` can end the run at a stuck slot, past which this one has trained.
+        activity = site.method.loop.activity
+        is_lowered = any(
+            amendments.TOKENS in each for each in requests_of(agreed_in(site.saved_state)).values()
+        )
+        return max(site.method.last_step(), activity.outage.passed if activity and is_lowered else 0)
+
     def budget_of(self, state):
         return AgreedBudget.of(agreed_in(state)).tokens
 
@@ -820,8 +828,6 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         """Require the latest request for each setting, of those that were acknowledged or that the final history has."""
         if self.purged and any(site.has_model and _rank_of(site) > _rank_of(finisher) for site in self.sites):
             return  # a purged site has fetched an earlier final model, and lengthens the run again
-        if self.tokens and any(site.submitted and site.tokens > finisher.tokens for site in self.purged):
-            return  # such a site has yet to fetch it
         adopted = requests_of(agreed_in(finisher.saved_state))
         in_effect = {key: value for request in adopted.values() for key, value in request.items()}
         # A request of a purged history waits if the one that is left has sent its last slot before it heard of it.

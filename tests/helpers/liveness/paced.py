@@ -78,16 +78,16 @@ class PacedCampaign(Campaign):
         """Return the tokens by which a site's account of a fragment may differ from its merges."""
         return 0
 
+    def foreseeable_end(self, site):
+        return site.method.last_step()
+
     def require_final_model(self):
         """Also require that the finished sites' accounts are exact, and that their schedules have ended."""
         super().require_final_model()
         for site in self.finished_sites():
             method = site.method
             # An island that joins or is rolled back just before a budget's end takes a step number before that end is known.
-            # It also trains on while the slot is stuck that ends the run, which another site's `amend` can do at any time.
-            activity = method.loop.activity
-            known = max(method.last_step(), activity.outage.passed if activity else 0)
-            assert method.last_step() <= site.step <= known + self.config.sync_every
+            assert method.last_step() <= site.step <= self.foreseeable_end(site) + self.config.sync_every
             assert method.schedule_step(site.step) >= 0.95 * site.steps
             counts = method.loop.token_account.counts()
             assert (

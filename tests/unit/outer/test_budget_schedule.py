@@ -1,4 +1,4 @@
-"""The outer learning rate in the slots before a token budget takes effect."""
+"""A token budget: the outer learning rate in the slots before it takes effect, and when it is spent."""
 
 from dataclasses import replace
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from harness.hub_islands import fragments_of
-from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.budget import Budget, is_spent
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
@@ -40,3 +40,8 @@ def test_a_run_that_gains_a_budget_follows_its_steps_meanwhile():
     state = new_state()
     state.states = [replace(each, tokens=300) for each in state.states]
     assert rate(state, 15) == pytest.approx(1 - BY_STEPS.share(15)) == 0.25
+
+
+@pytest.mark.parametrize("counts, spent", [([990, 1010], True), ([700, 1300], False), ([890, 1490], True)])
+def test_a_budget_is_not_spent_while_a_fragment_lags_far_behind(counts, spent):
+    assert is_spent(1000, counts, [1, 1], latest=20) == spent

@@ -154,6 +154,8 @@ class SlotExchange:
         if waited_s >= WATCH_S:
             links.watch(wait.islands)
         if wait.phase is Phase.HEADERS:  # the island may have noticed the fault during the overlap
+            if not links.silent().keys().isdisjoint(wait.islands):  # a dead process refuses the probe at once
+                return True
             waited_s = max(waited_s, WATCH_S + links.watched_s)
         quiet_s = self.traffic.quiet_s(wait.slot)
         if min(waited_s, quiet_s) < STUCK_S:

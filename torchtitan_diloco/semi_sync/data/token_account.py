@@ -223,8 +223,10 @@ class TokenAccount:
         """Count again the merges that the island gave up, if it now follows a history that has them."""
         fragment = self.fragments[index]
         for total in sorted(undone, key=lambda each: each.version):
-            is_later = not fragment.history or total.version > fragment.history[-1].version
-            if is_later and is_proven_ancestor(entry, total.version, total.lineage):
+            is_latest = not fragment.history or total.version >= fragment.history[-1].version
+            if is_latest and is_proven_ancestor(entry, total.version, total.lineage):
+                # A fork may have sent the same slot again with other tokens, which the run has not merged.
+                fragment.history = [each for each in fragment.history if each.version < total.version]
                 self._reclaim(index, total.merged - fragment.merged)
                 fragment.merged = total.merged
                 self._remember(fragment, total)
