@@ -279,7 +279,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
 
             self.checkpointer.connect(outer_state, self.method.checkpoint_revision, self.trace, self.drain)
             milestones = self.config.milestones
-            is_elsewhere = milestones.command and milestones.island != self.config.island.id
+            is_elsewhere = milestones.actions and milestones.island != self.config.island.id
             publisher = (
                 milestones.island if is_elsewhere and not self.config.transport.traits.uses_hub else None
             )

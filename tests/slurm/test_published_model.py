@@ -1,4 +1,4 @@
-"""Whatever happens to the jobs, the guide's publish.py ends with the final model, and with nothing of a discarded history."""
+"""Whatever happens to the jobs, `milestones.export` ends with the final model, and with nothing of a discarded history."""
 
 import json
 import signal
@@ -14,7 +14,6 @@ import torch
 
 from harness.ports import free_port
 from harness.real_run import offline
-from tests.helpers.doc_pages import blocks
 from tests.helpers.timeouts import HANG_S, port_of
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode
@@ -22,6 +21,7 @@ from tests.unit.workflows.export.test_export import read
 from torchtitan_diloco import cli
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
+from torchtitan_diloco.store.folder import step_folders, step_of
 from torchtitan_diloco.store.milestones import list_milestones, progress_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -34,7 +34,7 @@ training = {{ local_batch_size = 1, seq_len = 64, mixed_precision_param = "float
 lr_scheduler = {{ warmup_steps = 0, decay_ratio = 0.0 }}
 metrics.log_freq = 1
 checkpoint = {{ enable = true, interval = 2 }}
-milestones = {{ interval = {interval}, keep = 0, command = ["sh", "command.sh"] }}
+milestones = {{ interval = {interval}, keep = 0, export = true, command = ["sh", "command.sh"] }}
 semi_sync = {{ method = "{method}", num_islands = {islands}, sync_every = 2, guard.mode = "off" }}
 slurm.time = "00:30:00"
 {path}
@@ -48,7 +48,7 @@ echo $DILOCO_MILESTONE_STEP >> begun
 while [ -e hold ]; do sleep 0.2; done
 {launch}
 """
-PUBLISH = f"{sys.executable} publish.py"
+PUBLISH = "test -e $DILOCO_EXPORT_PATH/config.json"
 WITHIN_S = 240
 
 
@@ -64,8 +64,6 @@ class Campaign:
         self._corpus = corpus
         self._method = method
         self._server: subprocess.Popen[bytes] | None = None
-        (script,) = (text for _, text in blocks("guides/evaluation.md") if text.startswith("# publish.py"))
-        (home / "publish.py").write_text(script)
         self.set_command(PUBLISH)
 
     def set_command(self, launch: str) -> None:
@@ -127,7 +125,7 @@ class Campaign:
         return list(map(int, file.read_text().split())) if file.exists() else []
 
     def published(self) -> list[int]:
-        return sorted(int(path.name.removeprefix("model-")) for path in self.home.glob("model-*"))
+        return list(map(step_of, step_folders(self.folder / "exports")))
 
     def alerts(self) -> str:
         found = find_alerts(read_folders(self.run.path))
@@ -160,7 +158,10 @@ class Campaign:
                 "--hub" if self.has_hub else "--island=0",
             ]
             assert cli.dispatch(["export", str(self.run.path), "-o", str(expected), *options]) == 0
-            torch.testing.assert_close(read(self.home / f"model-{one.step}"), read(expected), rtol=0, atol=0)
+            torch.testing.assert_close(
+                read(self.folder / f"exports/step-{one.step}"), read(expected), rtol=0, atol=0
+            )
+        assert (self.folder / "exports/latest").readlink().name == kept[-1].path.name
         self.stop_server()
         assert not self.alerts()
 
@@ -181,7 +182,7 @@ def interrupted(campaign: Campaign, stop: Callable[[int], None]) -> None:
     campaign.hold.unlink()
     campaign.finish(campaign.submit())
     campaign.check([4, 8, 10])
-    assert json.loads((campaign.home / "model-10/averaged.json").read_text()) == {"steps": [8, 10]}
+    assert json.loads((campaign.folder / "exports/step-10/averaged.json").read_text()) == {"steps": [8, 10]}
 
 
 def walltime_stop(campaign: Campaign) -> None:
@@ -203,16 +204,14 @@ def drain(campaign: Campaign) -> None:
 
 
 def branch(campaign: Campaign) -> None:
-    campaign.set_command("true")
     campaign.begin("steps = 20", interval=20, name="origin")
     campaign.finish(campaign.submit())
     campaign.await_commands()
     origin = f"--checkpoint.initial_load_path={campaign.folder}/step-20"
-    campaign.set_command(PUBLISH)
     campaign.begin("steps = 30", interval=4)
     campaign.finish(campaign.submit(origin, "--checkpoint.initial_load_model_only=false", pace_s=0.3))
     campaign.check([24, 28, 30])
-    assert json.loads((campaign.home / "model-30/averaged.json").read_text()) == {"steps": [28, 30]}
+    assert json.loads((campaign.folder / "exports/step-30/averaged.json").read_text()) == {"steps": [28, 30]}
 
 
 def rollback(campaign: Campaign) -> None:

@@ -78,7 +78,7 @@ GROUPS = {
         "eval": "measure the held-out loss and perplexity of a run's global model",
         "export": "export a run's global parameters for TorchTitan or Hugging Face",
         "generate": "continue a prompt with a run's global model",
-        "publish": "run milestones.command for the milestones that still need it",
+        "publish": "run milestones.export and milestones.command where they are still due",
     },
 }
 """The commands by purpose, each with its help line."""

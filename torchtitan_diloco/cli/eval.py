@@ -50,7 +50,7 @@ class Eval:
     step: Annotated[int | None, shown("STEP", "the latest")] = None
     """Step of the checkpoint or milestone to evaluate."""
     average: AverageOption = None
-    """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
+    """Use the mean of the last N milestones, up to --step. `auto` takes the latest third, and less as the rate decays."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
     config: Annotated[

@@ -49,14 +49,14 @@ class Export:
     """`dcp` writes a TorchTitan checkpoint. `hf` writes a Hugging Face model folder with the tokenizer. `safetensors` is
     like `hf`, but keeps TorchTitan's tensor names.
     """
-    dtype: Literal["float32", "bfloat16"] = "float32"
-    """Data type of the exported tensors; float32 is exact."""
+    dtype: Literal["float32", "bfloat16", "auto"] = "float32"
+    """Data type of the exported tensors; float32 is exact. `auto` is the run's training.mixed_precision_param."""
     island: Annotated[int | None, shown("N", "the most advanced"), ISLAND_ID] = None
     """The island whose checkpoint is read."""
     step: Annotated[int | None, shown("STEP", "the latest")] = None
     """Step of the checkpoint or milestone to export."""
     average: AverageOption = None
-    """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
+    """Use the mean of the last N milestones, up to --step. `auto` takes the latest third, and less as the rate decays."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
     config: Annotated[
@@ -152,10 +152,11 @@ def write_export(options: Export) -> RunConfig:
     from torchtitan_diloco.workflows.export.weights import export
 
     print(f"reading {chosen.describe()}", flush=True)
+    dtype = config.training.mixed_precision_param if options.dtype == "auto" else options.dtype
     with interruptible():
-        done = export(chosen, config, to, options.format, options.dtype)
+        done = export(chosen, config, to, options.format, dtype)
     assert done.format is not None
-    print(f"{to}: {size(done.bytes)}, {options.dtype}; {FORMATS[done.format].format(to.absolute())}")
+    print(f"{to}: {size(done.bytes)}, {dtype}; {FORMATS[done.format].format(to.absolute())}")
     if done.for_transformers:
         print(f'transformers: AutoModelForCausalLM.from_pretrained("{to.absolute()}")')
     for note in done.notes:

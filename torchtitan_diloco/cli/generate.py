@@ -49,7 +49,7 @@ class Generate:
     step: Annotated[int | None, shown("STEP", "the latest")] = None
     """Step of the checkpoint or milestone."""
     average: AverageOption = None
-    """Use the mean of the last N milestones, up to --step. `auto` takes those in the latest third of the steps so far."""
+    """Use the mean of the last N milestones, up to --step. `auto` takes the latest third, and less as the rate decays."""
 
 
 PARSER = Parser[Generate]("generate", Generate)

@@ -172,7 +172,7 @@ def serve(
     run_id = os.environ.get(RUN_ID, config.job.name)
     mirrors = Mirrors(config.hub, hub_folder(config))
     claim(hub_folder(config), run_id, config.job.name)
-    if not (config.milestones.command or LAUNCHER_PID in os.environ):
+    if not (config.milestones.actions or LAUNCHER_PID in os.environ):
         forget_command(HubPaths(hub_folder(config)).milestones)
     limits = config.hub.relay_quota_mb << 20, config.hub.relay_expiry_s
     server = HubServer(

@@ -1,4 +1,4 @@
-"""`torchtitan-diloco publish`: run milestones.command for the milestones that still need it."""
+"""`torchtitan-diloco publish`: export the milestones that still need it, and run milestones.command for them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,6 +16,7 @@ from torchtitan_diloco.observe.milestone_command import (
     IslandPublisher,
     Publisher,
     following,
+    subject_of,
 )
 from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.folder import MilestonesPaths
@@ -26,7 +27,7 @@ from torchtitan_diloco.workflows.run.signals import stop_requests
 
 @dataclass(kw_only=True, slots=True)
 class PublishOptions:
-    """Run milestones.command on this machine for the milestones that still need it, and wait for it.
+    """Run milestones.export and milestones.command on this machine for the milestones that still need them, and wait.
 
     These are the milestones whose command was interrupted or has yet to start, and the newest one if its command has failed,
     has never run at this site, or has yet to learn of a rollback. Use it on the hub's host, or with a Lighthouse at any site
@@ -59,22 +60,24 @@ def main(argv: Sequence[str]) -> int:
         folder = island_folder(config)
         ask_lighthouse(config, island, folder, folder / config.checkpoint.folder)
         publisher = IslandPublisher(config, folder, lambda: stop.count)
-        if config.milestones.command and publisher.lacks_final_model():
+        if config.milestones.actions and publisher.lacks_final_model():
             raise UserError(f"--island {island}: {publisher.describe_lack()}")
-    if not config.milestones.command:
-        raise UserError(f"{SETTING}: is not set in {options.file}; set it, or give --{SETTING}")
-    require_program(SETTING, config.milestones.command)
+    if not config.milestones.actions:
+        raise UserError(f"{SETTING}: is not set in {options.file}, nor is milestones.export; set either")
+    if config.milestones.command:
+        require_program(SETTING, config.milestones.command)
+    subject = subject_of(config.milestones)
     if not (usable := publisher.usable()):
         raise UserError(
             f"FILE: {publisher.folder} has no milestone of the run's history; start `publish` in the run's working "
             "directory on the hub's host, or give the --island of this site"
         )
-    print(f"the output of {SETTING} goes to {MilestonesPaths(publisher.folder).log}", flush=True)
+    print(f"the output of {subject} goes to {MilestonesPaths(publisher.folder).log}", flush=True)
     with following(config.milestones, publisher, ScoreCurves.of(config), by_hand=True) as finish:
         finish(lambda: stop.count)
     progress = progress_in(publisher.folder) or MilestoneCommandProgress()
     if publisher.waiting(progress):
-        print(f"{SETTING} was interrupted; repeat `publish` to continue")
+        print(f"{subject} was interrupted; repeat `publish` to continue")
         return EXIT_RESUMABLE
-    print(progress.failure or f"{SETTING} has succeeded for the newest milestone, of step {usable[-1].step}")
+    print(progress.failure or f"{subject} has succeeded for the newest milestone, of step {usable[-1].step}")
     return EXIT_FAILED if progress.failure else EXIT_DONE

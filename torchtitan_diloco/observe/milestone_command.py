@@ -1,4 +1,4 @@
-"""Run ``milestones.command`` for each new milestone of the hub or of an island, one at a time.
+"""Export each new milestone of the hub or of an island, and run ``milestones.command`` for it, one at a time.
 
 A thread follows the folder, so the writer of the milestones never waits for the command. ``command.json`` records the
 progress, so that the next hub or job repeats a command that was interrupted. The command gets the user's own environment,
@@ -8,10 +8,12 @@ without the variables of the training job.
 import fcntl
 import logging
 import os
+import re
 import shlex
 import shutil
 import signal
-from collections.abc import Callable, Iterator, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from datetime import datetime
 from pathlib import Path
@@ -29,6 +31,7 @@ from torchtitan_diloco.observe.summary.folder import load_hub_report, save_hub_r
 from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.events import MILESTONE_COMMAND, Trace
+from torchtitan_diloco.store.exports import export_of, is_exported, mark_exported, prune_exports
 from torchtitan_diloco.store.folder import (
     ANY_STEP,
     MILESTONES,
@@ -36,6 +39,7 @@ from torchtitan_diloco.store.folder import (
     MilestonesPaths,
     RunPaths,
     StepPaths,
+    step_folders,
 )
 from torchtitan_diloco.store.milestones import (
     Milestone,
@@ -83,9 +87,14 @@ _SBATCH = '#!/bin/sh\nunset CUDA_VISIBLE_DEVICES\nPATH={path}\nexec {sbatch} "$@
 
 
 def runs_at_island(config: RunConfig) -> bool:
-    """Return whether the island of this configuration runs the command."""
+    """Return whether the island of this configuration exports the milestones or runs the command."""
     is_chosen = config.milestones.island == config.island.id
-    return bool(config.milestones.command) and is_chosen and not config.hub_holds_model
+    return bool(config.milestones.actions) and is_chosen and not config.hub_holds_model
+
+
+def subject_of(config: MilestonesConfig) -> str:
+    """Name what is done for each milestone in a message, by the last setting that takes part."""
+    return SETTING if config.command else "milestones.export"
 
 
 class Publisher:
@@ -160,6 +169,7 @@ class IslandPublisher(Publisher):
         self.hides_gpus = hides_gpus
         self._island = island
         self._id = config.island.id
+        self._subject = subject_of(config.milestones)
         self._resumed = self._latest_save()
 
     def knows_history(self) -> bool:
@@ -192,7 +202,7 @@ class IslandPublisher(Publisher):
     def describe_lack(self) -> str:
         """Say what the user has to do if this island ``lacks_final_model``."""
         text = (
-            f"{SETTING} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
+            f"{self._subject} has not run for the final model, which this island lacks; run `torchtitan-diloco publish` at "
             "a site that has it"
         )
         rollbacks = requested_rollbacks(RunPaths.of_island(self._island).path)
@@ -220,7 +230,7 @@ class IslandPublisher(Publisher):
 def following(
     config: MilestonesConfig, publisher: Publisher, curves: ScoreCurves = NO_CURVES, *, by_hand: bool = False
 ) -> Iterator[Finish]:
-    """Run the command, if there is one, for the new milestones. Leaving the context kills it, and reports what is left.
+    """Export the new milestones and run the command, as configured. Leaving kills either, and reports what is left.
 
     Args:
         by_hand: Also run it for the newest milestone if it has failed there, has never run in this folder, or has
@@ -229,7 +239,7 @@ def following(
     Yields:
         ``MilestoneCommand.finish``.
     """
-    if not config.command:
+    if not config.actions:
         yield lambda should_stop: None
         return
     with closing(MilestoneCommand(config, publisher, curves, by_hand)) as command:
@@ -243,6 +253,7 @@ class MilestoneCommand:
         self, config: MilestonesConfig, publisher: Publisher, curves: ScoreCurves, by_hand: bool
     ) -> None:
         self._config = config
+        self._subject = subject_of(config)
         self._publisher = publisher
         self._folder = publisher.folder
         self._scores = publisher.score_keeper(curves)
@@ -256,7 +267,8 @@ class MilestoneCommand:
         if stored is None and (elsewhere := progress_in(self._folder, MilestonesPaths.elsewhere)):
             self._progress.begun = elsewhere.begun
         has_discarded = bool(usable and self._progress.discarded_steps(usable[-1].step, usable[-1].outer))
-        if by_hand and (stored is None or stored.failure or has_discarded):
+        lacks_export = bool(config.export and usable and not export_of(usable[-1]).exists())
+        if by_hand and (stored is None or stored.failure or has_discarded or lacks_export):
             self._progress.done = min(self._progress.done, times[-2:][0])
         self._reported = ""
         self._child: Child | None = None
@@ -266,7 +278,9 @@ class MilestoneCommand:
 
     def finish(self, should_stop: Callable[[], object]) -> None:
         """Wait for the commands of the remaining milestones, until ``should_stop``."""
-        logger.info("waiting for %s to end; its output is in %s", SETTING, MilestonesPaths(self._folder).log)
+        logger.info(
+            "waiting for %s to end; its output is in %s", self._subject, MilestonesPaths(self._folder).log
+        )
         self._is_finishing.set()
         while self._thread.is_alive() and not should_stop():
             time.sleep(0.1)
@@ -286,7 +300,7 @@ class MilestoneCommand:
                 self._save()
             steps = ", ".join(str(one.step) for one in self._publisher.waiting(self._progress))
             left = steps and (
-                f"{SETTING} has yet to run to its end for step {steps}; the next start repeats it, and so does "
+                f"{self._subject} has yet to run to its end for step {steps}; the next start repeats it, and so does "
                 "`torchtitan-diloco publish`"
             )
             self._publisher.report("; ".join(filter(None, [self._progress.failure, left])))
@@ -308,7 +322,7 @@ class MilestoneCommand:
                     (path, path.stat().st_mtime_ns)
                     for path in self._folder.glob(f"{ANY_STEP}/{StepPaths.manifest}")
                 }
-                if listed and listed != seen:
+                if listed != seen and self._folder.is_dir():
                     self._save()
                     if is_last or self._publisher.knows_history():
                         self._handle_all()
@@ -325,6 +339,8 @@ class MilestoneCommand:
                     self._save()
                     self._report()  # also a failure of the previous job, whose alert has ended with that job
                     if not (waiting := self._publisher.waiting(self._progress)):
+                        if self._config.export:  # a rollback need not leave a new milestone
+                            prune_exports(self._folder, self._publisher.usable())
                         return
                     self._handle(waiting[0])
                     continue
@@ -347,7 +363,7 @@ class MilestoneCommand:
             if problem:
                 self._is_closed.wait(POLL_S)
             if problem and (self._must_stop() or not is_kept()):
-                logger.warning("%s is interrupted at step %d", SETTING, milestone.step)
+                logger.warning("%s is interrupted at step %d", self._subject, milestone.step)
                 return
             if code not in _SIGNALLED:
                 break
@@ -361,26 +377,60 @@ class MilestoneCommand:
 
     def _describe(self, step: int, problem: str) -> str:
         """Return the alert after a command has ended."""
-        found = []
-        if problem:
-            found.append(
-                f"{program_of(self._config.command)} {problem} at step {step}; see {MilestonesPaths(self._folder).log}"
-            )
+        found = [f"{problem} at step {step}; see {MilestonesPaths(self._folder).log}"] if problem else []
         if skipped := take_skipped(self._folder):
             found.append(
                 f"it has not run for step {', '.join(skipped)}, whose milestones were pruned while they waited; raise "
                 "milestones.interval or milestones.keep"
             )
-        return f"{SETTING}: {'; '.join(found)}" if found else ""
+        return f"{self._subject}: {'; '.join(found)}" if found else ""
 
     def _run(self, milestone: Milestone, discarded: list[int], is_kept: Callable[[], bool]) -> CommandResult:
-        """Return what went wrong, or "". The command is killed if its milestone is discarded meanwhile."""
-        variables = self._environment | {
+        """Export the milestone and then run the command, as configured. Return what went wrong, or ""."""
+        command = self._config.command
+        variables = {
             "DILOCO_MILESTONE_PATH": str(milestone.path),
             "DILOCO_MILESTONE_STEP": str(milestone.step),
             "DILOCO_DISCARDED_STEPS": " ".join(map(str, discarded)),
             "DILOCO_SCORES_PATH": self._scores.new_path(milestone),
         }
+        if self._config.export:
+            exported = self._export(milestone, discarded, is_kept)
+            if exported.problem or not command:
+                return exported
+            variables["DILOCO_EXPORT_PATH"] = str(export_of(milestone))
+            command = [_filled(word, variables) for word in command]
+        return self._start(program_of(command), command, variables, milestone.step, is_kept)
+
+    def _export(
+        self, milestone: Milestone, discarded: list[int], is_kept: Callable[[], bool]
+    ) -> CommandResult:
+        """Export a milestone, unless that was done before its command failed or was interrupted."""
+        try:
+            # The export of a pruned milestone may be the latest, so it stays until this one is complete.
+            prune_exports(self._folder, self._publisher.usable(), only=[*discarded, milestone.step])
+            if not is_exported(milestone):
+                export_of(milestone).parent.mkdir(exist_ok=True)
+                before = set(step_folders(self._folder))
+                command = _export_command(milestone)
+                result = self._start("the export", command, {}, milestone.step, is_kept)
+                # The run may have pruned a milestone of the mean meanwhile.
+                has_lost_input = not before.issubset(step_folders(self._folder))
+                if result.problem and has_lost_input and is_kept() and not self._must_stop():
+                    return self._export(milestone, discarded, is_kept)
+                if result.problem:
+                    return result
+                mark_exported(milestone)
+            prune_exports(self._folder, self._publisher.usable())
+        except OSError as error:
+            return CommandResult(f"the export cannot be written ({error.strerror})")
+        return CommandResult("")
+
+    def _start(
+        self, name: str, command: Sequence[str], own: dict[str, str], step: int, is_kept: Callable[[], bool]
+    ) -> CommandResult:
+        """Run a program with its ``own`` variables, and log its output. It is killed if its milestone is discarded."""
+        variables = self._environment | own
         timeout = "milestones.timeout_s", self._config.timeout_s
         is_over = threading.Event()
 
@@ -393,15 +443,13 @@ class MilestoneCommand:
         context = _without_gpus(variables) if self._publisher.hides_gpus else nullcontext(variables)
         try:
             with open(MilestonesPaths(self._folder).log, "ab", buffering=0) as log, context as environment:
-                log.write(f"---- step {milestone.step}, {datetime.now():%F %T}\n".encode())
-                result = run_command(
-                    self._config.command, environment, timeout, output=log, on_start=self._started
-                )
+                log.write(f"---- step {step}, {datetime.now():%F %T}\n".encode())
+                result = run_command(command, environment, timeout, output=log, on_start=self._started)
                 with suppress(OSError):  # a full disk does not change the command's result
-                    log.write(f"---- the command {result.problem or 'succeeded'}\n".encode())
-                return result
+                    log.write(f"---- {name} {result.problem or 'succeeded'}\n".encode())
+                return CommandResult(result.problem and f"{name} {result.problem}", result.code)
         except OSError as error:
-            return CommandResult(f"cannot be started ({error.strerror})")
+            return CommandResult(f"{name} cannot be started ({error.strerror})")
         finally:
             self._child = None
             is_over.set()
@@ -430,6 +478,18 @@ class MilestoneCommand:
             self._stored = encoded
         except OSError as error:
             logger.warning("%s", unwritable(self._folder, error, SETTING))
+
+
+def _filled(word: str, variables: Mapping[str, str]) -> str:
+    """Replace the placeholders in an argument of the command, for which no shell expands the ``variables``."""
+    return re.sub(r"\{(export|scores)\}", lambda found: variables[f"DILOCO_{found[1].upper()}_PATH"], word)
+
+
+def _export_command(milestone: Milestone) -> list[str]:
+    """Return the command line of an export. It has its own process, since a hub or a trainer has no memory to spare."""
+    mean = ["--average", "auto"] if milestone.outer else []  # only anchors can be averaged
+    options = ["--output", str(export_of(milestone)), "--dtype", "auto", *mean]
+    return [sys.executable, "-m", "torchtitan_diloco", "export", str(milestone.path), *options]
 
 
 def _presence(milestone: Milestone) -> Callable[[], bool]:

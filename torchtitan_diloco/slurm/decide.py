@@ -89,7 +89,7 @@ def _first_state(
         batch_effect=batch_effect(config),
         healthy=list(nodes),
         start_up_s=start_up_limit_s(config),
-        command_timeout_s=config.milestones.timeout_s if runs_at_island(config) else 0,
+        command_timeout_s=config.milestones.longest_s if runs_at_island(config) else 0,
         publish_directives=config.slurm.publish_directives,
     )
     problem = min_nodes_problem(config, full, ranks)

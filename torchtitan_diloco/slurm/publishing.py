@@ -1,4 +1,4 @@
-"""Choose the sbatch options of the small job that runs the remaining ``milestones.command`` at a run's end.
+"""Choose the sbatch options of the small job that exports and publishes the remaining milestones at a run's end.
 
 `slurm submit` finds options that the site accepts, while the user can still correct them. It stores them in the island's
 logs for the last training job.
@@ -74,8 +74,8 @@ def choose_publish_options(job: Job, logs: Path, warn: Callable[[str], None]) ->
             return
         refusals.append(refusal)
     problem = Finding(
-        f"the training jobs are queued, but Slurm would not start the small job that runs milestones.command for "
-        f"the final model ({refusals[0]})",
+        f"the training jobs are queued, but Slurm would not start the small job that publishes the "
+        f"final model ({refusals[0]})",
         "set slurm.publish_directives to options that the site accepts for one task, and submit again",
     )
     if given:
@@ -139,7 +139,7 @@ def small_job_places(job: Job, given: Sequence[str]) -> list[list[str]]:
 
 
 def _one_command(job: Job) -> str:
-    return time_option(1, job.config.milestones.timeout_s, slurm_seconds(job.time) or math.inf)
+    return time_option(1, job.config.milestones.longest_s, slurm_seconds(job.time) or math.inf)
 
 
 def _only(beginnings: tuple[str, ...], job: Job) -> list[str]:

@@ -103,7 +103,7 @@ class JobState:
         batch_effect: See `restarts.batch_effect`.
         healthy: Nodes that have neither failed preflight nor stopped responding.
         start_up_s: See `restarts.start_up_limit_s`.
-        command_timeout_s: ``milestones.timeout_s`` if this island runs ``milestones.command``, and otherwise 0.
+        command_timeout_s: ``MilestonesConfig.longest_s`` if this island publishes the milestones, and otherwise 0.
         launches, launched_at, launch_step: The number of steps so far, and the time and checkpoint of the latest.
         restarts: Restarts since the latest new checkpoint.
         hub_waits: ``Progress.hub_waits`` at the latest launch.

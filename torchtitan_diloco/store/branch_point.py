@@ -12,13 +12,14 @@ from typing import Any
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
 from torchtitan_diloco.outer.description import amendments_of
-from torchtitan_diloco.outer.history.amendments import Amendment, amended, history, in_order
+from torchtitan_diloco.outer.history.amendments import LR_SCALE, Amendment, amended, history, in_order
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.spec import MANIFEST
 from torchtitan_diloco.store import milestones
 from torchtitan_diloco.store.commit_marker import Files, read_marker
 from torchtitan_diloco.store.folder import ANY_ISLAND, ANY_STEP, RunPaths, StepPaths, island_of
 from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.schedule import Schedule
 
 SETTING = "checkpoint.initial_load_path"
 RECORD = "for_branches"
@@ -151,23 +152,24 @@ class BranchPoint:
         keys = sorted(key for key in self._titan_keys() if key.endswith(".initial_lr"))
         return float(self._titan_values(keys[:1])[keys[0]]) if keys else None
 
+    def schedule(self) -> Schedule | None:
+        """Return the run's learning-rate schedule, if it is recorded. Raises UserError."""
+        return Schedule.of(self.settings(), self.budget())
+
+    def lr_scale(self) -> float:
+        """Return the factor that amendments have put on the schedule."""
+        return float(self.amended().get(LR_SCALE, (1.0, 1.0))[1])
+
     def cooldown_warnings(self, lr: float | None) -> Iterator[str]:
-        """Warn if a cooldown from ``lr`` undoes a decay. Records from before 0.6.0 lack the run's schedule."""
-        settings = self.settings()
-        schedule = settings.get("lr_scheduler")
-        budget = self.budget() or settings.get("training", {}).get("tokens")
-        if not (schedule and budget) or lr != settings["optimizer"]["lr"] or schedule["min_lr_factor"] >= 1:
+        """Warn if a cooldown from ``lr`` undoes a decay."""
+        schedule = self.schedule()
+        if not (schedule and schedule.budget) or lr != self.configured_lr() or schedule.least >= 1:
             return
-        steps = settings["training"]["steps"]
-        end = schedule.get("total_steps") or steps
-        ratio = schedule.get("decay_ratio")
-        start = max(schedule["warmup_steps"], 0 if ratio is None else end * (1 - ratio))
-        reached = min(end, steps * (self.merged_tokens() or 0) / budget)
-        if reached > start + 0.01 * abs(end - start):
+        decayed = schedule.decayed(schedule.position(0, self.merged_tokens()))
+        if decayed > 0.01:
             yield Finding(
-                f"the run was {(reached - start) / (end - start):.0%} through its "
-                f"{schedule.get('decay_type', 'own')} decay, and the "
-                f"cooldown starts again from optimizer.lr = {lr:g}",
+                f"the run was {decayed:.0%} through its {schedule.decay_type} decay, and the cooldown starts again "
+                f"from optimizer.lr = {lr:g}",
                 "to avoid the jump, set it to the run's last rate",
             )
 

@@ -300,6 +300,10 @@ class MilestonesPaths(_Folder):
     """The steps of the milestones that were pruned while they waited, and that no alert has named yet."""
     elsewhere = Entry("command.elsewhere.json")
     """At an island that does not run the command, the progress of the island that does."""
+    exports = Entry("exports")
+    """The folders that ``milestones.export`` writes, each with the name of its milestone."""
+    latest_export = Entry("exports/latest")
+    """A symbolic link to the newest of those."""
 
 
 class StepPaths(_Folder):
@@ -317,6 +321,8 @@ class StepPaths(_Folder):
     """The files of that model's tokenizer."""
     final = Entry("final")
     """An empty file in the milestone with which the run has finished. The run may have been lengthened since."""
+    milestone_time = Entry("milestone_time.txt")
+    """In an export of ``milestones.export``, tells its milestone from another history's of the same step."""
 
 
 def island_name(island: int | str) -> str:

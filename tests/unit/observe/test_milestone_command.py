@@ -12,6 +12,7 @@ from torchtitan_diloco import train
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.observe import milestone_command
 from torchtitan_diloco.observe.milestone_command import Publisher, following
+from torchtitan_diloco.store.exports import export_of
 from torchtitan_diloco.store.milestones import (
     MilestoneWriter,
     command_failure_in,
@@ -224,3 +225,85 @@ def test_a_failure_is_an_alert_until_a_command_succeeds(folder, script, problem)
         folder.add(2)
         finish()
     assert folder.steps() == ["2"] and not folder.reports[-1] and not command_failure_in(folder.path)
+
+
+@pytest.fixture
+def exports(folder, monkeypatch):
+    """The folder of the exports. A shell stands in for `export`, which fails while the file `full` exists."""
+
+    def command(milestone):
+        script = '[ ! -e full ] && mkdir "$1" && echo x >> exported'
+        return ["sh", "-c", script, "sh", str(export_of(milestone))]
+
+    monkeypatch.setattr(milestone_command, "_export_command", command)
+    return folder.path / "exports"
+
+
+def publish(folder, *steps, script="true", by_hand=False):
+    with folder.following(script, by_hand, export=True) as finish:
+        folder.add(*steps)
+        finish()
+
+
+def contents(exports):
+    return sorted(path.name for path in exports.iterdir()), (exports / "latest").resolve().name
+
+
+def test_the_command_runs_after_the_export_and_is_told_its_folder(folder, exports):
+    script = 'test -d "$1" -a "$2" = "$DILOCO_SCORES_PATH" && echo "$1:$DILOCO_EXPORT_PATH" > told'
+    config = MilestonesConfig(export=True, command=["sh", "-c", script, "sh", "{export}/.", "{scores}"])
+    with following(config, Publisher(folder.path)) as finish:
+        folder.add(1)
+        finish(lambda: False)
+    assert (folder.home / "told").read_text() == f"{exports}/step-1/.:{exports}/step-1\n"
+
+
+def test_exports_are_pruned_with_their_milestones(folder, exports):
+    for step in range(1, 7):
+        publish(folder, step)
+    kept = [one.path.name for one in list_milestones(folder.path)]
+    assert len(kept) == 2 and contents(exports) == (["latest", *kept], "step-6")
+
+
+def test_a_rollback_takes_back_its_exports_at_once(folder, exports):
+    publish(folder, 1, 2)
+    set_aside_after(folder.path, 1)
+    publish(folder)
+    assert contents(exports) == (["latest", "step-1"], "step-1")
+    set_aside_after(folder.path, 0)
+    publish(folder)
+    assert not any(exports.iterdir())
+
+
+def test_another_history_gets_its_own_export_of_the_same_step(folder, exports):
+    publish(folder, 1, 2)
+    (exports / "step-2/spiked").touch()
+    set_aside_after(folder.path, 1)
+    folder.add(2)
+    publish(folder)
+    assert contents(exports)[1] == "step-2" and not (exports / "step-2/spiked").exists()
+
+
+def test_the_export_of_a_damaged_milestone_stays(folder, exports):
+    publish(folder, 1, 2)
+    (folder.path / "step-2/milestone.json").unlink()
+    publish(folder)
+    assert contents(exports) == (["latest", "step-1", "step-2"], "step-2")
+
+
+def test_a_failed_export_raises_the_alert_and_skips_the_command(folder, exports):
+    publish(folder, 1, script=NOTE)
+    (folder.home / "full").touch()
+    (exports / ".step-2.preparing-of-a-killed-export").mkdir()
+    publish(folder, 2, script=NOTE)
+    assert "the export ended with code 1 at step 2" in command_failure_in(folder.path)
+    assert folder.steps() == ["1"] and contents(exports) == (["latest", "step-1"], "step-1")
+    (folder.home / "full").unlink()
+    publish(folder, script=NOTE, by_hand=True)
+    assert folder.steps() == ["1", "2"] and not command_failure_in(folder.path)
+
+
+def test_a_repeated_command_does_not_repeat_the_export(folder, exports):
+    publish(folder, 1, script="false")
+    publish(folder, script=NOTE, by_hand=True)
+    assert folder.steps() == ["1"] and (folder.home / "exported").read_text() == "x\n"

@@ -163,10 +163,24 @@ class MilestonesConfig:
     even with 0."""
     keep: Annotated[int, at_least(2, 0), KEPT] = 6
     """Number of milestones kept beside the final models; older ones are spaced further apart. 0 = all."""
+    export: bool = False
+    """Export each milestone in Hugging Face's format to `milestones/exports/step-N`, and link the newest as `latest`. An
+    export is a mean of milestones while the learning rate is high, and is deleted with its milestone."""
     command: list[str] = field(default_factory=list)
     """Program and arguments, run without a shell for each new milestone, with `DILOCO_MILESTONE_PATH` and
-    `DILOCO_MILESTONE_STEP` in its environment. The hub runs it if it holds the model, and otherwise one island does."""
+    `DILOCO_MILESTONE_STEP` in its environment. With `export`, it runs afterwards, and `{export}` and `{scores}` in an
+    argument stand for the exported folder and `DILOCO_SCORES_PATH`."""
     island: Annotated[int, AT_LEAST_0] = 0
-    """The island that runs the command if no hub does."""
+    """The island that exports and runs the command, unless a hub holds the model."""
     timeout_s: Annotated[float, SECONDS] = 21600.0
-    """Seconds after which the command is killed."""
+    """Seconds after which an export or the command is killed."""
+
+    @property
+    def actions(self) -> list[str]:
+        """The keys that ask for something to be done with each milestone."""
+        return [f"milestones.{name}" for name in ("export", "command") if getattr(self, name)]
+
+    @property
+    def longest_s(self) -> float:
+        """The time that the `actions` may take for one milestone."""
+        return self.timeout_s * len(self.actions)

@@ -447,15 +447,27 @@ RULES: tuple[Rule, ...] = (
         "({0}) needs checkpoint.enable = true: no hub holds this run's state, so the islands make milestones from "
         "their checkpoints; if this file is for a hub, set hub.dir instead",
     ),
+    *(
+        _rule(
+            f"milestones.{action} milestones.interval checkpoint.enable transport.kind semi_sync.method",
+            lambda is_set, interval, enable, kind, method: (
+                not is_set
+                or interval
+                or enable
+                or (transport_traits(kind).uses_hub and method_traits(method).shared_anchor)
+            ),
+            "would never run, because this run keeps no milestones; set checkpoint.enable = true",
+        )
+        for action in ("export", "command")
+    ),
     _rule(
-        "milestones.command milestones.interval checkpoint.enable transport.kind semi_sync.method",
-        lambda command, interval, enable, kind, method: (
-            not command
-            or interval
-            or enable
-            or (transport_traits(kind).uses_hub and method_traits(method).shared_anchor)
+        "milestones.export model.freeze transport.kind semi_sync.method",
+        lambda export, freeze, kind, method: (
+            not (
+                export and freeze and transport_traits(kind).uses_hub and method_traits(method).shared_anchor
+            )
         ),
-        "would never run, because this run keeps no milestones; set checkpoint.enable = true",
+        "cannot work at the hub, which lacks the parameters in model.freeze; remove it, and run `export` at a site",
     ),
     _rule(
         "lighthouse.heartbeat_interval_s lighthouse.heartbeat_timeout_s",

@@ -272,9 +272,13 @@ def _monitoring_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator
         )
     if not milestones.interval and origins["milestones.keep"] not in DEFAULTS:
         yield Finding("milestones.keep: has no effect without milestones.interval", "remove it")
-    if milestones.command and not config.hub_holds_model and milestones.island not in config.island_ids:
+    if not milestones.export and any("{export}" in word or "{scores}" in word for word in milestones.command):
         yield Finding(
-            f"milestones.command: island {milestones.island} is to run it, but is not one of this file's islands",
+            "milestones.command: nothing replaces its {export} or {scores}", "set milestones.export = true"
+        )
+    if milestones.actions and not config.hub_holds_model and milestones.island not in config.island_ids:
+        yield Finding(
+            f"{milestones.actions[-1]}: island {milestones.island} is to run it, but is not one of this file's islands",
             "set milestones.island",
         )
     lacks_hub = config.semi_sync.traits.standalone or not config.transport.traits.uses_hub

@@ -37,7 +37,7 @@ class IslandMilestones:
     Args:
         progress: Converts the island's step to run progress.
         last_step: Returns the island's step at which the run ends. The milestone of that step waits for ``keep_final``.
-        publisher: The island that runs ``milestones.command``, if it is another one.
+        publisher: The island that publishes the milestones, if it is another one.
     """
 
     def __init__(
@@ -138,7 +138,7 @@ class IslandMilestones:
         if is_absent or self._lacks_publisher:
             fields: dict[str, Any] = {"absent_publisher": self._publisher} if is_absent else {}
             text = (
-                f"island {self._publisher}, which runs milestones.command, was not in the run at step {step}; "
+                f"island {self._publisher}, which publishes the milestones, was not in the run at step {step}; "
                 "unless it catches up, run "
                 f"`torchtitan-diloco publish FILE --island {self._trace.island}` at this island's site, or change "
                 "milestones.island"

@@ -380,7 +380,7 @@ def milestone_command(run: Subject) -> Iterator[str]:
     """Look for the program on the machine of the island that runs it. The hub looks for its own when it starts."""
     if run.local_ranks and run.config.milestones.command:
         require_program(SETTING, run.config.milestones.command)
-    for view in filter(runs_at_island, run.views):
+    for view in (each for each in run.views if each.milestones.command and runs_at_island(each)):
         try:
             require_program(SETTING, view.milestones.command)
         except UserError as error:

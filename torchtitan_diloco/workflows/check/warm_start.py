@@ -4,14 +4,12 @@ The tensors that a Llama or Qwen3 needs are listed without building the model. A
 it starts from: the model as the job will, and the learning rate.
 """
 
-import math
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from torchtitan_diloco.config.hf_config import chosen_rope, fields_of
 from torchtitan_diloco.config.schema.catalog import own_tokenizer
@@ -22,12 +20,12 @@ from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.outer.history.amendments import LR_SCALE
 from torchtitan_diloco.outer.spec import Identity, identity_in
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.store.commit_marker import read_marker
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.schedule import Schedule
 from torchtitan_diloco.titan.checkpoint.initial_tensors import (
     DATA_RESTARTS,
     EMBEDDING,
@@ -270,20 +268,16 @@ def _tokenizer_identity(config: RunConfig) -> Identity:
 def _rate_jump(config: RunConfig, point: BranchPoint, keeps_step: bool) -> Iterator[Finding]:
     """Note a first learning rate far above the origin's last one. Records from before 0.6.0 lack the run's schedule."""
     settings = point.settings()
-    if (
-        "lr_scheduler" not in settings
-        or is_user_base(config.job.base)
-        or is_user_base(settings["job"]["base"])
-    ):
+    origin = point.schedule()
+    own = Schedule.of({name: as_data(getattr(config, name)) for name in ("lr_scheduler", "training")})
+    if not (origin and own) or is_user_base(config.job.base) or is_user_base(settings["job"]["base"]):
         return  # the user's function may bring its own schedule
-    own = {name: as_data(getattr(config, name)) for name in ("optimizer", "lr_scheduler", "training")}
     if not (step := point.progress(_saved_step(point))):
         return  # an export does not record its step
     tokens = point.merged_tokens()
-    last = _rate(settings, max(0.0, _position(settings, step, tokens, point.budget()) - 1))
-    first = _rate(own, _position(own, step, tokens) if keeps_step else 0)
-    scale = point.amended().get(LR_SCALE, (1.0, 1.0))[1]
-    last *= scale
+    scale = point.lr_scale()
+    last = scale * settings["optimizer"]["lr"] * origin.rate(max(0.0, origin.position(step, tokens) - 1))
+    first = config.optimizer.lr * own.rate(own.position(step, tokens) if keeps_step else 0)
     if (
         keeps_step
         and config.checkpoint.initial_load_amendments
@@ -302,27 +296,6 @@ def _rate_jump(config: RunConfig, point: BranchPoint, keeps_step: bool) -> Itera
 def _saved_step(point: BranchPoint) -> int:
     stored = point.stored
     return read_marker(stored.folder).step if StepPaths(stored.folder).commit_marker.exists() else 0
-
-
-def _position(settings: Mapping[str, Any], step: int, tokens: int | None, budget: int | None = None) -> float:
-    """Return the position in the schedule, which follows the merged tokens if there is a budget."""
-    training = settings["training"]
-    budget = budget or training.get("tokens")
-    return float(training["steps"] * tokens / budget if budget and tokens else step)
-
-
-def _rate(settings: Mapping[str, Any], position: float) -> float:
-    """Return the rate after ``position`` steps of TorchTitan's warm-up, stable and decay phases, to within one step."""
-    schedule = settings["lr_scheduler"]
-    end = schedule.get("total_steps") or settings["training"]["steps"]
-    warmup = min(schedule["warmup_steps"], end)
-    ratio = schedule.get("decay_ratio")
-    start = max(warmup, 0 if ratio is None else end * (1 - ratio))
-    share = min(1.0, max(0.0, position - start) / (end - start)) if end > start else 0.0
-    shapes = {"sqrt": 1 - math.sqrt(share), "cosine": (1 + math.cos(math.pi * share)) / 2}
-    least = schedule["min_lr_factor"]
-    decayed = least + (1 - least) * shapes.get(schedule.get("decay_type"), 1 - share)
-    return float(settings["optimizer"]["lr"] * ((position + 1) / warmup if position < warmup else decayed))
 
 
 def titan_tensors(shape: Shape) -> Shapes:

@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.frozen import WITHOUT_FROZEN
 from torchtitan_diloco.net.mark_status import ask_lighthouse
@@ -27,10 +28,17 @@ from torchtitan_diloco.outer.history.lineage import first_step, is_ancestor, tok
 from torchtitan_diloco.outer.history.rollback import generation_of, is_discarded, rollbacks_of
 from torchtitan_diloco.outer.spec import FROZEN
 from torchtitan_diloco.store import commit_marker
+from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.dcp_metadata import accept_newer_metadata
 from torchtitan_diloco.store.folder import MILESTONES, HubPaths, IslandPaths, RunPaths, StepPaths, island_name
 from torchtitan_diloco.store.hub_state import owner_of
-from torchtitan_diloco.store.milestones import Milestone, is_milestone, list_milestones, read_milestone
+from torchtitan_diloco.store.milestones import (
+    Milestone,
+    holds_final_model,
+    is_milestone,
+    list_milestones,
+    read_milestone,
+)
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.store.outer_state import parts_by_tensor
 from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, requested_rollbacks
@@ -44,7 +52,10 @@ LOST = "its history has lost against one with more tokens, with which the run ha
 Average = int | Literal["auto"]
 
 AVERAGED_SHARE = Fraction(1, 3)
-"""The share of the run's own steps that "auto" covers. A count would not do, because older milestones are further apart."""
+"""The share of the run's own steps that "auto" covers at the peak learning rate. A count would not do, because older
+milestones are further apart."""
+LOW_RATE = 0.25
+"""Below this share of the peak learning rate, "auto" takes no mean."""
 WIDEST_AVERAGED_SHARE = 0.6
 """A mean that covers more than this share of the steps gets a warning."""
 
@@ -350,8 +361,11 @@ def newest_mean(
     last = history[-1]
     steps = [one.step for one in history]
     began = first_step(last.outer["outer"])
+    is_decayed = False
     if count == "auto":
-        count = sum(each - began >= (1 - AVERAGED_SHARE) * (last.step - began) for each in steps)
+        share = _averaged_share(last)
+        is_decayed = not share
+        count = sum(last.step - each <= share * (last.step - began) for each in steps)
     if count > len(history):
         raise UserError(
             f"--average: {last.folder.parent} has only {len(history)} milestone(s) of this history, of steps {steps}; "
@@ -360,13 +374,27 @@ def newest_mean(
     window = history[-count:]
     for one in window:
         _with_fallback(one, None)  # raises an error if files are missing
-    caveats = [_with_caveat(last, run, config, island).caveat, _average_caveat(steps[-count:], began)]
+    caveats = [_with_caveat(last, run, config, island).caveat]
+    if not is_decayed:
+        caveats.append(_average_caveat(steps[-count:], began))
     return replace(last, earlier=tuple(window[:-1]), caveat="; ".join(filter(None, caveats)))
+
+
+def _averaged_share(last: Checkpoint) -> Fraction:
+    """Return the share of the steps that "auto" covers. A falling rate leaves less noise for a mean to remove."""
+    point = BranchPoint.read(last.folder)
+    schedule = point.schedule()
+    is_known = schedule is not None and not is_user_base(point.settings()["job"]["base"])
+    if not is_known and holds_final_model(last.folder):
+        return Fraction(0)  # most schedules end with a decay
+    rate = schedule.rate(schedule.position(last.step, point.merged_tokens())) if schedule else 1.0
+    rate *= min(1.0, point.lr_scale())
+    return AVERAGED_SHARE * Fraction(rate if rate >= LOW_RATE else 0)
 
 
 def _average_caveat(steps: Sequence[int], began: int) -> str:
     if len(steps) == 1:
-        return f"only the milestone of step {steps[0]} is used; a mean needs more of them in the latest third of the run"
+        return f"only the milestone of step {steps[0]} is used; a mean needs more recent ones before it"
     if steps[0] - began < (1 - WIDEST_AVERAGED_SHARE) * (steps[-1] - began):
         return (
             f"the milestone of step {steps[0]} is so much older than that of step {steps[-1]} that their mean is "

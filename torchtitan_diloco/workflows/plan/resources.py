@@ -14,6 +14,7 @@ from torchtitan_diloco.config.state_size import (
     weight_bytes,
 )
 from torchtitan_diloco.config.validation.outer_step import has_owners
+from torchtitan_diloco.observe.milestone_command import runs_at_island
 from torchtitan_diloco.outer import slots
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.outer.samples.leases import ELASTIC
@@ -173,7 +174,8 @@ def island_disk(config: RunConfig, parameters: int, world: int = 1) -> Bytes:
     one = checkpoint_size(config, parameters)
     kept = checkpoint.keep_latest_k or math.ceil(config.training.steps / checkpoint.interval)
     checkpoints = {f"{kept} checkpoints": kept * one, "checkpoint being written": one}
-    return _nonzero(checkpoints | island_milestones(config, parameters) | logs)
+    exports = _exports(config, parameters) if runs_at_island(config) else {}
+    return _nonzero(checkpoints | island_milestones(config, parameters) | exports | logs)
 
 
 def rollback_leftovers(config: RunConfig, parameters: int) -> float:
@@ -194,10 +196,21 @@ def island_milestones(config: RunConfig, parameters: int) -> Bytes:
 
 
 def _milestones(config: RunConfig, one: float) -> Bytes:
-    interval, keep = config.milestones.interval, config.milestones.keep
-    written = config.training.steps // interval if interval else 0
-    count = min(written, keep or written)
+    count = _kept_milestones(config)
     return _nonzero({f"{count} milestones": count * one})
+
+
+def _kept_milestones(config: RunConfig) -> int:
+    interval = config.milestones.interval
+    written = config.training.steps // interval if interval else 0
+    return min(written, config.milestones.keep or written)
+
+
+def _exports(config: RunConfig, parameters: int) -> Bytes:
+    """Return the size of the kept milestones' exports, and of one more, which is being written or the final model."""
+    count = _kept_milestones(config) + 1
+    width = FLOAT32 if config.training.mixed_precision_param == "float32" else FLOAT32 // 2
+    return {f"{count} exports": count * width * parameters} if config.milestones.export else {}
 
 
 def has_hub(config: RunConfig) -> bool:
@@ -239,7 +252,9 @@ def hub_disk(config: RunConfig, parameters: int) -> Bytes:
         "save in progress": state,
         "result log": parameters * max(8 * config.hub.result_log_size, down),
         "snapshots for joiners": state * min(2, config.semi_sync.num_islands - 1),
-    } | _milestones(config, outer_state(config, parameters))
+        **_milestones(config, outer_state(config, parameters)),
+        **_exports(config, parameters),
+    }
 
 
 def _hub_state(config: RunConfig, parameters: int) -> float:

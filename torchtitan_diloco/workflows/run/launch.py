@@ -24,7 +24,7 @@ from torchtitan_diloco.config.validation.titan import require_supported
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
 from torchtitan_diloco.net.tokens import fall_back_to
-from torchtitan_diloco.observe.milestone_command import HubPublisher, following
+from torchtitan_diloco.observe.milestone_command import HubPublisher, following, subject_of
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -340,10 +340,10 @@ def _supervise(
     islands = [_island(config, i, ranks, folder / island_name(i)) for i, ranks in request.ranks.items()]
     served_by = f"{rendezvous.name} {address}" if rendezvous is not None else "no Lighthouse"
     header = f"run folder {folder} | {served_by}"
-    # The hub stops with the islands, so this process runs the hub's milestones.command.
-    has_milestones = server is not None and config.hub_holds_model and config.milestones.command
+    # The hub stops with the islands, so this process publishes the hub's milestones.
+    has_milestones = server is not None and config.hub_holds_model and config.milestones.actions
     place = HubPaths(hub_folder(config)).milestones
-    if server is not None and not config.milestones.command:
+    if server is not None and not config.milestones.actions:
         forget_command(place)
     publisher = HubPublisher(hub_folder(config), lambda: edges.stop.count)
     curves = ScoreCurves.of(config, run_id)
@@ -388,7 +388,9 @@ def _supervise(
             if pushed is not None:
                 pushed.close()
         if finish is not None and not edges.stop.count:
-            view.tell(f"waiting for milestones.command, whose output is in {MilestonesPaths(place).log}")
+            view.tell(
+                f"waiting for {subject_of(config.milestones)}, whose output is in {MilestonesPaths(place).log}"
+            )
             finish(lambda: edges.stop.count)
             if failure := command_failure_in(place):
                 view.tell(failure)

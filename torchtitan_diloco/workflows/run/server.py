@@ -152,7 +152,7 @@ def hub(folder: Path) -> Kind:
     # The hub serves one account's processes with its token, on loopback, which no certificate covers.
     local = [word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--hub.{key}", "")]
     without_alerts = ["--alerts.webhook_file", "", "--alerts.command", ""]  # `run` sends them
-    without_alerts += ["--milestones.command", ""]  # and runs this
+    without_alerts += ["--milestones.command", "", "--milestones.export", "false"]  # and does these
     without_alerts += ["--alerts.ping_file", ""]  # its pings would hide the death of the real hub
     without_mirrors = ["--hub.mirrors", "[]"]  # they would delete the real hub's replies at the sites
     return Kind(

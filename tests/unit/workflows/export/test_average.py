@@ -21,6 +21,7 @@ from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.store.commit_marker import CommitMarker, hashed, write_marker
 from torchtitan_diloco.store.milestones import MilestoneWriter
+from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.store.outer_state import write_outer
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.workflows.export import checkpoints
@@ -38,6 +39,7 @@ class Site:
     def __init__(self, run):
         cpu.install()
         self.run = run
+        self.record = None
         self.place = run / "island-0" / "checkpoint"
         (run / "config.toml").write_text(CONFIG)
         config = load_config(run / "config.toml").config
@@ -62,6 +64,8 @@ class Site:
     def write(self, folder, state, **more):
         outer = state.describe() | more
         write_outer(folder, {"outer": outer, "own": {"layout": fingerprint(self.fragments)}}, state.tensors())
+        if self.record:
+            self.record.write(folder)
         return {file.name: hashed(file) for file in folder.iterdir()}, outer, None
 
     def keep(self, state, **more):
@@ -105,6 +109,28 @@ def test_the_window_ends_at_the_step_or_the_milestone_that_is_named(site):
     site.train(site.first, 9)
     assert site.steps("auto") == [60, 70, 80, 90]
     assert site.steps(2, step=50) == site.steps(2, run=site.place / "milestones/step-50") == [40, 50]
+
+
+@pytest.mark.parametrize(
+    "schedule, windows",
+    [
+        ({"decay_ratio": 0.0}, {60: [40, 50, 60], 90: [60, 70, 80, 90], 120: [80, 90, 100, 110, 120]}),
+        ({"decay_ratio": 0.5}, {60: [40, 50, 60], 90: [80, 90], 110: [], 120: []}),
+        ({"decay_type": "cosine", "min_lr_factor": 0.1}, {120: []}),
+    ],
+)
+def test_auto_averages_less_as_the_rate_decays_and_leaves_the_final_model(site, capsys, schedule, windows):
+    section = {"warmup_steps": 0, "min_lr_factor": 0.0, "decay_type": "linear"} | schedule
+    site.record = ModelRecord({}, {"job": {"base": ""}, "training": {"steps": 120}, "lr_scheduler": section})
+    site.train(site.first, 12)
+    assert {step: site.steps("auto", step) for step in windows} == windows
+    assert "only the milestone" not in capsys.readouterr().err
+
+
+def test_auto_leaves_a_final_model_whose_schedule_is_not_recorded(site):
+    site.train(site.first, 6)
+    (site.place / "milestones/step-60/final").touch()
+    assert site.steps("auto") == [] and site.steps("auto", 50) == [40, 50]
 
 
 def test_the_window_of_a_branch_counts_from_its_first_step(site, capsys):
