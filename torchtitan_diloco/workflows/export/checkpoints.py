@@ -54,8 +54,8 @@ Average = int | Literal["auto"]
 AVERAGED_SHARE = Fraction(1, 3)
 """The share of the run's own steps that "auto" covers at the peak learning rate. A count would not do, because older
 milestones are further apart."""
-LOW_RATE = 0.25
-"""Below this share of the peak learning rate, "auto" takes no mean."""
+LOW_RATE = 0.5
+"""The share of the peak learning rate at which that window has shrunk to nothing."""
 WIDEST_AVERAGED_SHARE = 0.6
 """A mean that covers more than this share of the steps gets a warning."""
 
@@ -389,7 +389,7 @@ def _averaged_share(last: Checkpoint) -> Fraction:
         return Fraction(0)  # most schedules end with a decay
     rate = schedule.rate(schedule.position(last.step, point.merged_tokens())) if schedule else 1.0
     rate *= min(1.0, point.lr_scale())
-    return AVERAGED_SHARE * Fraction(rate if rate >= LOW_RATE else 0)
+    return AVERAGED_SHARE * Fraction(max(0.0, rate - LOW_RATE) / (1 - LOW_RATE))
 
 
 def _average_caveat(steps: Sequence[int], began: int) -> str:

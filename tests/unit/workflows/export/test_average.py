@@ -115,7 +115,7 @@ def test_the_window_ends_at_the_step_or_the_milestone_that_is_named(site):
     "schedule, windows",
     [
         ({"decay_ratio": 0.0}, {60: [40, 50, 60], 90: [60, 70, 80, 90], 120: [80, 90, 100, 110, 120]}),
-        ({"decay_ratio": 0.5}, {60: [40, 50, 60], 90: [80, 90], 110: [], 120: []}),
+        ({"decay_ratio": 0.5}, {60: [40, 50, 60], 70: [60, 70], 90: [], 120: []}),
         ({"decay_type": "cosine", "min_lr_factor": 0.1}, {120: []}),
     ],
 )
