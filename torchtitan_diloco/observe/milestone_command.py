@@ -369,7 +369,8 @@ class MilestoneCommand:
                 break
         if not problem:
             progress.succeed(milestone.step, milestone.outer)
-            problem = self._scores.collect(milestone)
+            if self._config.command and (unread := self._scores.collect(milestone)):
+                problem = f"{program_of(self._config.command)} {unread}"
         progress.done = milestone.time
         progress.failure = self._describe(milestone.step, problem)
         self._save()
