@@ -15,6 +15,7 @@ from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.stages import plan_of, stage_names
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.titan import graphs_off_note, require_supported
@@ -103,6 +104,8 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         weights_at=resolved.weights_at,
         token_budget=config.training.tokens,
         cooldown_start=(config.training.tokens or 0) - cooldown if cooldown else 0,
+        stage_plan=plan_of(config),
+        stage_names=tuple(stage_names(config.data.paths)),
         freeze=config.model.freeze,
         shared_data=config.data.shared,
         loader_ranks=config.data.loader_ranks,

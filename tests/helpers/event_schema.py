@@ -71,6 +71,7 @@ KINDS: dict[str, dict[str, Check]] = {
     "account": {
         "counts": lambda v: v["trained"] >= v["merged"] + sum(v["lost"].values()) and WHOLE(v["steps"])
     },
+    "stages": {"stages": each(lambda v: POSITIVE(v["at_tokens"]) and maybe(WHOLE)(v["step"]))},
     "budget": {"tokens": POSITIVE, "merged": WHOLE},
     "alert": {"kind": TEXT, "message": lambda v: isinstance(v, str)},
     "outlier": {"round": WHOLE, "fragment": WHOLE, "rejected": FLAG, "message": TEXT},

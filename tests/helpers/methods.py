@@ -30,6 +30,7 @@ def method_of(
     run_id: str = "run",
     dump: bool = False,
     feed: SampleFeed | None = None,
+    **setup: Any,
 ) -> DiLoCo:
     """Build a method that has not joined yet. Events and, with ``dump``, sent payloads go to ``folder/island-<id>``."""
     group = IslandGroup()
@@ -50,6 +51,7 @@ def method_of(
             make_transport=make_transport,
             feed=feed,
             dump_sends=own / "sends" if dump else None,
+            **setup,
         )
     )
     assert isinstance(method, DiLoCo)

@@ -21,6 +21,7 @@ from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.ranges import RANGES, broken_range
 from torchtitan_diloco.errors import UserError, unwritable
@@ -40,10 +41,12 @@ from torchtitan_diloco.outer.history.amendments import (
     LARGEST_LR_SCALE,
     LR_SCALE,
     MOMENTUM,
+    STAGES,
     TOKENS,
     WEIGHTS,
 )
-from torchtitan_diloco.outer.history.in_effect import describe_request, new_request_id
+from torchtitan_diloco.outer.history.in_effect import Request, describe_request, new_request_id
+from torchtitan_diloco.outer.history.stages import Plan
 from torchtitan_diloco.store.amendment_requests import ask, take_back
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
@@ -66,9 +69,14 @@ class AmendOptions(SourceOptions):
     wait: bool = True
     """Wait until the islands have agreed. With --no-wait, the command returns as soon as it has made the request."""
     weights: Annotated[str | None, shown("W,W...", "unchanged")] = None
-    """New weights of the [[data.sources]], in order, such as 3,1. A weight of 0 disables a source."""
+    """New weights of the [[data.sources]], in order, such as 3,1. A weight of 0 disables a source. They hold until
+    the next stage."""
     lr_scale: Annotated[float | None, shown("FACTOR", "unchanged")] = None
     """Multiply the configured inner learning rate by this factor. It replaces an earlier factor, so 1 undoes it."""
+    stages: bool = False
+    """Send the [[stages]] of the TOML file that RUN names. Those that have begun must be unchanged."""
+    stages_from: Annotated[Path | None, shown("FILE", "RUN")] = None
+    """Like --stages, from this file, if RUN is a URL or a folder."""
     list: bool = False
     """Show the amendments that the hub has received, and whether the run has adopted them."""
 
@@ -80,10 +88,14 @@ def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
     options, overrides = PARSER.parse(argv)
     selects_run = any(word.startswith("--job.") for word in overrides)
+    if options.stages and not options.stages_from:
+        options.stages_from = _own_file(options.run)
     source = options.run = ("" if selects_run else options.hub_of(options.run)) or options.run
     options.reject_unused([source])
     if options.list and (
-        not is_url(source) or overrides or (options.weights, options.lr_scale) != (None, None)
+        not is_url(source)
+        or overrides
+        or (options.weights, options.lr_scale, options.stages_from) != (None, None, None)
     ):
         raise UserError(
             "--list takes the hub's URL and no changes; with a Lighthouse, `status FILE` on its host lists the amendments"
@@ -91,13 +103,33 @@ def main(argv: Sequence[str]) -> int:
     return (amend_at_hub if is_url(source) else amend_at_site)(options, overrides)
 
 
+def _own_file(run: str) -> Path:
+    if not os.path.isfile(run):  # the copy in a run's folder lacks the user's edit
+        raise UserError(
+            f"--stages: {run} is not a TOML file; name the file that has the stages with --stages-from"
+        )
+    return Path(run)
+
+
+def read_stages(file: Path | None, overrides: Sequence[str]) -> Plan | None:
+    """Return the checked stages of a file, or None without a file. Raises UserError."""
+    return None if file is None else plan_of(load_config(file, overrides, needs_plugins=False).config)
+
+
+def _announce(changes: Request) -> None:
+    print(f"requested: {describe_request(changes)}", flush=True)
+    if WEIGHTS in changes:
+        print("if the run has stages, these weights hold until the next one", flush=True)
+
+
 def amend_at_hub(options: AmendOptions, overrides: Sequence[str]) -> int:
     hub = RemoteAmendments(options.run, options.token(), str(options.ca_file or ""))
     if options.list:
         print("\n".join(map(describe_entry, hub.listing().entries)) or "the run has no amendments")
         return 0
-    entry = hub.request(read_for_hub(overrides, options.weights, options.lr_scale))
-    print(f"requested: {describe_request(entry.changes)}", flush=True)
+    stages = read_stages(options.stages_from, overrides)
+    entry = hub.request(read_for_hub(overrides, options.weights, options.lr_scale, stages))
+    _announce(entry.changes)
     return await_adoption(hub, entry.id) if options.wait else 0
 
 
@@ -127,7 +159,8 @@ def await_adoption(hub: RemoteAmendments, name: str) -> int:
 
 
 def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
-    folder, changes = read(Path(options.run), overrides, options.weights, options.lr_scale)
+    stages = read_stages(options.stages_from, overrides)
+    folder, changes = read(Path(options.run), overrides, options.weights, options.lr_scale, stages)
     islands = [path for path in RunPaths(folder).island_folders().values() if read_state(path) is not None]
     if not islands and remote_gloo_run(options.run):
         raise UserError(
@@ -148,22 +181,27 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
             ask(island, name, changes)
     except OSError as error:
         raise unwritable(folder, error) from None
-    print(f"requested: {describe_request(changes)}", flush=True)
+    _announce(changes)
     return await_agreement(name, islands, tails) if options.wait else 0
 
 
 def read(
-    run: Path, overrides: Sequence[str], weights: str | None, lr_scale: float | None = None
+    run: Path,
+    overrides: Sequence[str],
+    weights: str | None,
+    lr_scale: float | None = None,
+    stages: Plan | None = None,
 ) -> tuple[Path, dict[str, Any]]:
     """Return the run folder and the requested changes. Raise UserError for a setting that cannot be amended."""
     file = RunPaths(run).config if run.is_dir() else run
     if run.is_dir() and not file.exists():
-        return run, _read_without_file(run, overrides, weights, lr_scale)
-    resolved = load_config(file, overrides)
+        return run, _read_without_file(run, overrides, weights, lr_scale, stages)
+    # The file's stages must not keep the user from lowering the budget below one of them.
+    resolved = load_config(file, [*overrides, f"--{STAGES}", "[]"])
     config = resolved.config
-    given = [key for key, origin in resolved.origins.items() if origin == COMMAND_LINE]
+    given = [key for key, origin in resolved.origins.items() if origin == COMMAND_LINE and key != STAGES]
     changes = {key: get(config, key) for key in given if not key.startswith("job.")}  # job.* selects the run
-    changes = with_options(changes, weights, _source_count(config), lr_scale)
+    changes = with_options(changes, weights, _source_count(config), lr_scale, stages)
     require_amendable(config, changes, AMEND_CHOICES)
     if TOKENS in changes and load_config(file).config.training.cooldown_tokens:
         raise UserError(f"{TOKENS}: this run is a cooldown; restart it with more training.cooldown_tokens")
@@ -191,10 +229,10 @@ def _source_count(config: RunConfig) -> int | None:
 
 
 def _read_without_file(
-    folder: Path, overrides: Sequence[str], weights: str | None, lr_scale: float | None
+    folder: Path, overrides: Sequence[str], weights: str | None, lr_scale: float | None, stages: Plan | None
 ) -> dict[str, Any]:
     """Only `run` copies the file into the run's folder. Without it, the islands check the changes, as a hub would."""
-    changes = read_for_hub(overrides, weights, lr_scale)
+    changes = read_for_hub(overrides, weights, lr_scale, stages)
     if method := read_folders(folder).method:
         require_amendable_method(method, changes)
     if TOKENS in changes:  # only the file shows whether the run is a cooldown
@@ -204,7 +242,9 @@ def _read_without_file(
     return changes
 
 
-def read_for_hub(overrides: Sequence[str], weights: str | None, lr_scale: float | None) -> dict[str, Any]:
+def read_for_hub(
+    overrides: Sequence[str], weights: str | None, lr_scale: float | None, stages: Plan | None
+) -> dict[str, Any]:
     """Return the requested changes, which the hub checks against the run. Raises UserError."""
     changes: dict[str, Any] = {}
     for override in parse_overrides(overrides):
@@ -219,11 +259,15 @@ def read_for_hub(overrides: Sequence[str], weights: str | None, lr_scale: float 
             raise UserError(f"{COMMAND_LINE}: {key}: {error}") from None
         for message in broken_range(changes[key], RANGES[key]) if key in RANGES else ():
             raise UserError(f"{COMMAND_LINE}: {key}: {message}")
-    return with_options(changes, weights, None, lr_scale)
+    return with_options(changes, weights, None, lr_scale, stages)
 
 
 def with_options(
-    changes: dict[str, Any], weights: str | None, sources: int | None, lr_scale: float | None
+    changes: dict[str, Any],
+    weights: str | None,
+    sources: int | None,
+    lr_scale: float | None,
+    stages: Plan | None,
 ) -> dict[str, Any]:
     """Add the changes that have options of their own. Raises UserError if one is invalid, or if there is no change."""
     if weights is not None:
@@ -234,6 +278,8 @@ def with_options(
                 f"--lr-scale {lr_scale:g}: give a factor above 0 and at most {LARGEST_LR_SCALE}, such as 0.5"
             )
         changes[LR_SCALE] = lr_scale
+    if stages is not None:
+        changes[STAGES] = stages
     if not changes:
         raise UserError(f"amend: specify the changes as --section.key value; {AMEND_CHOICES}")
     return changes

@@ -8,7 +8,12 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import StageTable
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.validation.errors import Broken
+from torchtitan_diloco.outer.history.amendments import SYNC_EVERY
+from torchtitan_diloco.outer.history.in_effect import require_exchange
+from torchtitan_diloco.outer.history.stages import Plan, PlannedStage
+from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
 _FILE_ENDING = re.compile(r"(/\*+)*(\.(bin|idx|ds|npy))?$")
 _GENERATED_ENDING = re.compile(r"(\.auto-[0-9a-f]{8}|\.with-bos|\.cut)+/*$")
@@ -41,6 +46,34 @@ def stages_of(config: RunConfig) -> list[Stage]:
     return stages
 
 
+def plan_of(config: RunConfig) -> Plan:
+    """Return the stages as islands exchange them. A source of weight 0 is left out, so adding one changes no stage."""
+    plan = []
+    for table in config.stages:
+        weights = {name: weight for name, weight in _weights_by_name(table).items() if weight}
+        stage = PlannedStage(at_tokens=table.at_tokens, weights=weights)
+        if table.lr_scale is not None:
+            stage["lr_scale"] = table.lr_scale
+        if table.sync_every is not None:
+            stage["sync_every"] = table.sync_every
+        plan.append(stage)
+    return plan
+
+
+def tables_of(plan: Plan, config: RunConfig) -> list[StageTable]:
+    """Return the tables that would give this plan to the sources of ``config``. Any other source is left out."""
+    names = stage_names(config.data.paths)
+    return [
+        StageTable(
+            at_tokens=Count(stage["at_tokens"]),
+            weights={name: stage["weights"].get(name, 0.0) for name in names},
+            lr_scale=stage.get("lr_scale"),
+            sync_every=stage.get("sync_every"),
+        )
+        for stage in plan
+    ]
+
+
 def source_names(paths: Sequence[str]) -> list[str]:
     """Name each corpus by the shortest end of its path that is unique, since sites keep corpora in different folders."""
     pieces = [Path(_FILE_ENDING.sub("", path)).parts for path in paths]
@@ -70,6 +103,14 @@ def broken_stages(config: RunConfig) -> Iterator[Broken]:
             ("stages", "training.tokens"),
             "count the merged tokens, so they need a budget; set training.tokens",
         )
+    if not config.semi_sync.traits.shared_anchor:
+        method = config.semi_sync.method
+        yield (
+            ("stages", "semi_sync.method"),
+            f'are not supported with semi_sync.method = "{method}", which has no amendments',
+        )
+    if not config.data.shared:
+        yield ("stages", "data.shared"), "need the same sources at all islands; set data.shared = true"
     if not config.data.sources:
         yield ("stages", "data.sources"), "need [[data.sources]]; add a source or remove them"
         return
@@ -89,6 +130,22 @@ def broken_stages(config: RunConfig) -> Iterator[Broken]:
         earlier = table.at_tokens
         for message in _wrong_names(table, stage_names(config.data.paths)):
             yield (f"stages[{i}].weights", "data.sources"), message
+        for message in _too_short(table, config):
+            yield (f"stages[{i}].sync_every", SYNC_EVERY, "semi_sync.fragments", "semi_sync.overlap"), message
+
+
+def _too_short(table: StageTable, config: RunConfig) -> Iterator[str]:
+    """Judge a stage's sync interval as the islands will."""
+    semi_sync = config.semi_sync
+    has_clock = 1 <= semi_sync.fragments <= min(semi_sync.sync_every, config.island_sync_every)
+    if table.sync_every is None or not has_clock:  # other rules report the latter
+        return
+    clock = SlotClock(semi_sync.sync_every, ENDLESS, semi_sync.fragments, config.island.own_sync_every)
+    try:
+        changes = {SYNC_EVERY: [semi_sync.sync_every, table.sync_every]}
+        require_exchange(changes, 0, clock, semi_sync.overlap, config.training.steps)
+    except ValueError as error:
+        yield str(error)
 
 
 def _wrong_names(table: StageTable, names: Sequence[str]) -> Iterator[str]:

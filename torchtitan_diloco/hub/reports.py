@@ -173,7 +173,7 @@ class Reports:
             last_slot=next((slot for slot in reversed(range(state.slot)) if slot not in failed), None),
             is_done=hub.run.is_done,
             merged_tokens=state.merged_tokens,
-            inherited_tokens=state.origin.tokens if state.origin else 0,
+            inherited_tokens=state.inherited_tokens,
             budget_tokens=AgreedBudget.of(state.amendments).tokens,
             rollbacks={rollback.generation: rollback.step for rollback in state.rollbacks},
         )

@@ -22,10 +22,12 @@ from torchtitan_diloco.observe.views.tables import Column, count
 from torchtitan_diloco.outer.budget import Budget, Budgets
 from torchtitan_diloco.outer.history.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.history.in_effect import (
+    IN_STAGE,
     describe_request,
     settings_in_effect,
     with_pending,
     without_overruled,
+    without_staged,
 )
 from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of, tokens_of
 from torchtitan_diloco.outer.history.rollback import (
@@ -188,7 +190,9 @@ def marks_status(
     best = max((mark.standing for mark in latest.values()), default=0)
     generation = max((mark.generation for mark in latest.values()), default=0)
     requests = requests_at(marks, generation)
-    wanted = without_overruled(requests, budgets_at(marks, generation))
+    stages = next((mark.stages for mark in latest.values() if mark.standing == best), {})
+    unstaged = {name: without_staged({IN_STAGE: 0} | request, stages) for name, request in requests.items()}
+    wanted = without_overruled(unstaged, budgets_at(marks, generation))
     in_effect = settings_in_effect(dict.fromkeys(_keys_in(wanted)), with_pending((), wanted))
     budget = in_effect.get(TOKENS) or _configured_budget(list(latest.values()), tokens)
     return {

@@ -65,6 +65,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         rollbacks: The ``Rollback.brief`` of those that it has followed or heard of. They outlast the island's model.
         fallback: If it waits with a discarded model, the committed tokens of its longest snapshot that survives.
         left_for: With ``has_left``, "failure" after an error, and "pause" if the operator has stopped its chain.
+        stages: The ``latest_stages`` of its history.
     """
 
     island: int
@@ -89,6 +90,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     rollbacks: tuple[Rollback, ...] = ()
     fallback: int | None = None
     left_for: str = ""
+    stages: dict[str, int] = msgspec.field(default_factory=dict)
 
     @property
     def is_empty(self) -> bool:

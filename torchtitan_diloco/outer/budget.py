@@ -8,7 +8,7 @@ the budget cancels it.
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from torchtitan_diloco.outer.history.amendments import LAST_STEP, TOKENS, Amendment, Changes
+from torchtitan_diloco.outer.history.amendments import FILE_PLAN, LAST_STEP, TOKENS, Amendment, Changes
 
 _CONFIGURED, _END = "budget-", "end-"  # prefixes of ids; within a slot, the end sorts after every request
 LEAST_SHARE = 0.9
@@ -74,8 +74,8 @@ class Budget:
 
 
 def is_automatic(amendment: Amendment) -> bool:
-    """Whether this module made the amendment, rather than the ``amend`` command."""
-    return amendment.id.startswith((_CONFIGURED, _END))
+    """Whether the amendment only records a file's budget or stages, or the run's end, and so is no news to a user."""
+    return amendment.id.startswith((_CONFIGURED, _END, FILE_PLAN))
 
 
 def budgets_of(amendments: Iterable[Amendment]) -> Budgets:

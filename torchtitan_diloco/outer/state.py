@@ -371,6 +371,11 @@ class OuterState:
         return merged_tokens([s.tokens for s in self.states], self.sizes)
 
     @property
+    def inherited_tokens(self) -> int:
+        """The merged tokens that the run began with, as a branch does."""
+        return self.origin.tokens if self.origin else 0
+
+    @property
     def tokens_total(self) -> int:
         """Committed tokens, summed over the fragments."""
         return sum(state.tokens for state in self.states)

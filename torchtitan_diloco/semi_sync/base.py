@@ -24,6 +24,7 @@ from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.rollback import Rollback
+from torchtitan_diloco.outer.history.stages import Plan
 from torchtitan_diloco.outer.registry import METHOD, Registry
 from torchtitan_diloco.semi_sync.data.assignment import SampleFeed
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
@@ -94,6 +95,8 @@ class Setup:
         defaults: Those with which the island has read its file. A join raises OtherDefaults if they yield to the run's.
         has_hub: Whether a hub keeps the run's model.
         early_download: Fetches a hub's state while the checkpoint loads, on the gateway.
+        stages: Those in the island's file.
+        stage_names: The names of the island's sources in the weights of stages, in their order.
     """
 
     config: SemiSyncConfig
@@ -138,6 +141,8 @@ class Setup:
     batches: CountedBatches | None = None
     has_hub: bool = False
     checkpoints: Path | None = None
+    stages: Plan = field(default_factory=list)
+    stage_names: Sequence[str] = ()
 
     @property
     def judges_loss(self) -> bool:

@@ -1,23 +1,49 @@
-"""The island's side of ``torchtitan-diloco amend``: requested and adopted setting changes."""
+"""The island's side of ``torchtitan-diloco amend``: requested and adopted setting changes, and the stages."""
 
 import contextlib
 import logging
-from collections.abc import Sequence
-from functools import reduce
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial, reduce
 from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.outer.budget import is_automatic
-from torchtitan_diloco.outer.history.amendments import LR_SCALE, WEIGHTS, Amendment, Changes, history
+from torchtitan_diloco.outer.history.amendments import (
+    LR_SCALE,
+    SYNC_EVERY,
+    WEIGHTS,
+    Amendment,
+    Changes,
+    adopt,
+    history,
+)
 from torchtitan_diloco.outer.history.in_effect import (
+    IN_STAGE,
+    Request,
     changes_of,
     describe_request,
+    describe_value,
     repairs,
     requests_of,
     settings_in_effect,
     still_wanted,
 )
 from torchtitan_diloco.outer.history.rollback import Rollback, is_undone
+from torchtitan_diloco.outer.history.stages import (
+    Plan,
+    by_run_name,
+    describe_plan,
+    describe_stage,
+    due_stages,
+    has_plan,
+    is_stage,
+    plan_in_effect,
+    plan_request,
+    stage_id,
+    stage_request,
+    threshold_of,
+)
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.store.amendment_requests import (
     ask_again,
@@ -31,6 +57,18 @@ from torchtitan_diloco.store.events import Trace
 logger = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
+class OwnStages:
+    """What an island's file says about stages.
+
+    Attributes:
+        sources: The name of each source in the weights of stages -> its name in the run.
+    """
+
+    plan: Plan = field(default_factory=list)
+    sources: Mapping[str, str] = field(default_factory=dict)
+
+
 class LiveConfig:
     """Settings that can change during a run.
 
@@ -38,52 +76,87 @@ class LiveConfig:
     nothing until a slot has adopted it, so all islands switch at the same slot.
     """
 
-    def __init__(self, config: SemiSyncConfig, trace: Trace, steps: int = ENDLESS) -> None:
+    def __init__(
+        self, config: SemiSyncConfig, trace: Trace, steps: int = ENDLESS, stages: OwnStages | None = None
+    ) -> None:
         """``steps`` limits the sync interval while a token budget leaves the run's length open."""
         self._config = config
         self._trace = trace
         self._steps = steps
+        self._stages = stages or OwnStages()
         self.agreed: tuple[Amendment, ...] = ()
         self.generation = 0  # of the history that has them
         self._refused: set[str] = set()
         self._acknowledged: set[str] = set()  # adopted by any history that this job has followed
+        self._reported_stages: list[dict[str, Any]] | None = None
 
-    def wanted(self, slot: int, clock: SlotClock, sources: list[str]) -> dict[str, Changes]:
+    @property
+    def _plan(self) -> Plan:
+        return plan_in_effect(self.agreed, self._stages.plan)
+
+    def wanted(
+        self, slot: int, clock: SlotClock, sources: list[str], merged: int = 0, inherited: int = 0
+    ) -> dict[str, Changes]:
         """Return the amendment requests for the header of ``slot``. Gateway only; rejections are permanent.
 
-        ``sources`` lists the island's corpora in configuration order.
+        Args:
+            sources: The island's corpora in configuration order.
+            merged, inherited: The run's merged tokens, and those of them that a branch has begun with.
         """
+        fit = partial(
+            changes_of,
+            slot=slot,
+            clock=clock,
+            configured=self._configured,
+            sources=sources,
+            overlap=self._config.overlap,
+            steps=self._steps,
+            merged=merged,
+        )
         found = repairs(self.agreed)
         if clock.budget:
             found |= clock.budget.request(self.agreed)
+            found |= plan_request(self.agreed, self._stages.plan)
+        stages: dict[str, Changes] = {}
+        if clock.budget and clock.steps == ENDLESS:  # the final slots have no steps after them
+            for stage in due_stages(self._plan, self.agreed, merged, inherited):
+                name = stage_id(stage)
+                request = stage_request(stage, self._stages.sources)
+                try:
+                    stages[name] = fit(request, agreed=self.agreed)
+                except (
+                    ValueError
+                ) as error:  # only the sync interval can be refused, and the mixture must not wait for it
+                    self._refuse(name, f"the stage {describe_stage(stage)} keeps the sync interval: {error}")
+                    del request[SYNC_EVERY]
+                    stages[name] = fit(request, agreed=self.agreed)
+        found |= stages
         if self._trace.folder is None:
             return found
         known = {amendment.id for amendment in self.agreed} | self._refused
-        for name, changes in asked(self._trace.folder).items():
-            # A request of a lost history that a later one has replaced is no failure to report.
-            is_outdated = name in self._acknowledged and not still_wanted(name, changes, self.agreed)
-            if name in known or is_outdated:
+        with_stages = adopt(self.agreed, stages, slot)
+        for name, request in asked(self._trace.folder).items():
+            if name in known or self._is_outdated(name, request, with_stages):
                 continue
             try:
-                found[name] = changes_of(
-                    changes,
-                    slot,
-                    clock,
-                    self.agreed,
-                    configured=self._configured,
-                    sources=sources,
-                    overlap=self._config.overlap,
-                    steps=self._steps,
-                    name=name,
-                )
+                found[name] = fit(request, agreed=with_stages, name=name)
             except ValueError as error:
-                self._refused.add(name)
                 with contextlib.suppress(OSError):  # at worst it is rejected again after a restart
                     take_back(self._trace.folder.parent, name)
-                logger.warning("amendment request rejected: %s", error)
-                self._trace.event("error", kind="amend", message=str(error), id=name)
+                self._refuse(name, str(error))
         note_offered(self._trace.folder.parent, found.keys(), self.generation)
         return found
+
+    def _is_outdated(self, name: str, request: Request, agreed: Sequence[Amendment]) -> bool:
+        """Whether a request of a lost history has been replaced since, which is no failure to report."""
+        was_adopted = name in self._acknowledged or IN_STAGE in request
+        return was_adopted and not still_wanted(name, request, agreed)
+
+    def _refuse(self, name: str, reason: str) -> None:
+        if name not in self._refused:
+            self._refused.add(name)
+            logger.warning("amendment request rejected: %s", reason)
+            self._trace.event("error", kind="amend", message=reason, id=name)
 
     def _configured(self, key: str) -> Any:
         """Return a setting's value in the island's own configuration."""
@@ -100,13 +173,33 @@ class LiveConfig:
                     _, before = history(agreed[:i], key, assumed)[-1]
                     changes[key] = [before, after]
                 self._trace.event("amend", **amendment.to_json() | {"changes": changes})
-                for key, (before, after) in changes.items():
+                for key, pair in changes.items():
+                    before, after = (describe_value(key, value) for value in pair)
                     logger.info("from slot %d on %s = %s (was %s)", amendment.slot, key, after, before)
         self.restore(agreed)
+
+    def report_stages(self, clock: SlotClock, inherited: int) -> None:
+        """Write the event ``stages`` if they have changed or one has begun. It omits those that a branch has passed."""
+        plan = self._plan
+        slots = {threshold_of(each.id): each.slot for each in self.agreed if is_stage(each)}
+        stages = []
+        for number, stage in enumerate(plan, start=2):  # the sources' own weights are the first stage
+            slot = slots.get(stage["at_tokens"])
+            if stage["at_tokens"] > inherited:
+                stages.append({"number": number, **stage, "step": slot and clock.due(slot - 1)})
+        if stages == self._reported_stages or not (plan or has_plan(self.agreed)):
+            return
+        if self._reported_stages is None and self._stages.plan not in ([], plan):
+            logger.warning(
+                "this island follows the run's stages, not those in its file: %s", describe_plan(plan)
+            )
+        self._reported_stages = stages
+        self._trace.event("stages", stages=stages)
 
     def roll_back(self, agreed: tuple[Amendment, ...], rollbacks: Sequence[Rollback]) -> None:
         """Withdraw the requests that the rollbacks undo. ``agreed`` has the amendments of the rolled-back run."""
         left = self.generation
+        self._reported_stages = None  # a summary forgets the later ones
         self.generation = rollbacks[-1].generation
         if (folder := self._trace.folder) is None:
             return
@@ -131,7 +224,7 @@ class LiveConfig:
 
     def weights(self, slot: int) -> dict[str, float]:
         """Return the amended mixture weights, by source."""
-        return dict(settings_in_effect({}, self.agreed, slot)[WEIGHTS])
+        return by_run_name(settings_in_effect({}, self.agreed, slot)[WEIGHTS], self._stages.sources)
 
     def lr_scale(self, slot: int) -> float:
         """Return the factor on the inner learning rate for the steps that lead up to ``slot``."""

@@ -13,7 +13,7 @@ from torchtitan_diloco.island.sharding import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.budget import Budget, merged_tokens
-from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, Amendment
+from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, Amendment, Changes
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_pending
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
@@ -32,7 +32,7 @@ from torchtitan_diloco.semi_sync.entry.plan import CatchUp
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.gateways.build import build_gateways
 from torchtitan_diloco.semi_sync.guard.loss import LossGuard
-from torchtitan_diloco.semi_sync.live_config import LiveConfig
+from torchtitan_diloco.semi_sync.live_config import LiveConfig, OwnStages
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.semi_sync.pending import PendingSync, SentSnapshots
@@ -77,7 +77,6 @@ class LoopState:
         self.clock = SlotClock(config.sync_every, setup.steps, len(self.fragments), setup.sync_every)
         self.clock = self.clock.with_budget(Budget.of(setup.tokens, config.overlap, config.traits.hub_clock))
         self.budget = BudgetTracker(setup, setup.tokens) if setup.tokens else None
-        self.live_config = LiveConfig(config, setup.trace, setup.steps)
         self.optimizer = with_lr_factors(optimizer or self._make_optimizer(), config.merge, self.fragments)
         self.counters = WorkCounters(len(self.fragments))
         self.next_slot = 0  # to send
@@ -94,6 +93,8 @@ class LoopState:
         blocks = len(self.fragments) == 1 and config.overlap == 0 and not config.traits.hub_clock
         founders = None if blocks else config.num_islands
         self.data = self._make_data(founders)
+        sources = dict(zip(setup.stage_names, self.data.sources(), strict=False))
+        self.live_config = LiveConfig(config, setup.trace, setup.steps, OwnStages(setup.stages, sources))
         self.trains_through_faults = config.trains_through_faults(is_elastic=self.data.is_leased)
         self.activity = Activity() if self.trains_through_faults and self.group.is_gateway else None
         self.session: Session | None = None
@@ -238,6 +239,15 @@ class LoopState:
         self.clock = self.clock.amended(agreed)
         if self.budget:
             self.budget.follow(self.clock, agreed, merged)
+        if self.outer:
+            self.live_config.report_stages(self.clock, self.outer.inherited_tokens)
+
+    def amendments_for(self, slot: int) -> dict[str, Changes]:
+        """Return the amendments that the island requests in a slot. Gateway only."""
+        outer = self.session_calls.session.state
+        return self.live_config.wanted(
+            slot, self.clock, self.data.sources(), outer.merged_tokens, outer.inherited_tokens
+        )
 
     def tokens_of_run(self) -> MergedTokens | None:
         """Return the run's merged tokens on all ranks, if it has a budget."""

@@ -130,7 +130,7 @@ class StreamingGateway:
         slot = flight.slot
         index = flight.fragment
         outer = self._session.state
-        asked = loop.live_config.wanted(slot, loop.clock, loop.data.sources())
+        asked = loop.amendments_for(slot)
         samples = loop.data.header(outer, interval=loop.own_interval(slot))
         header = self._session.header(
             index, slot, loop.counters, finite=True, asked=asked, heads=outer.heads, **samples

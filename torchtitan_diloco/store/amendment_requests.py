@@ -14,8 +14,9 @@ from typing import Any
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.outer.budget import Budgets, budgets_of
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, Amendment
-from torchtitan_diloco.outer.history.in_effect import Request, still_wanted, without_overruled
+from torchtitan_diloco.outer.history.in_effect import IN_STAGE, Request, still_wanted, without_overruled
 from torchtitan_diloco.outer.history.rollback import Rollback, is_undone
+from torchtitan_diloco.outer.history.stages import has_plan
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 from torchtitan_diloco.util.files import Lines, sync
 
@@ -50,13 +51,17 @@ def ask_again(
     histories = [*histories, budgets_of(agreed)]
     adopted = {each.id for each in agreed}
     _withdraw_overruled(island_folder, adopted, histories)
-    requests = without_overruled(requests, histories)
-    known = adopted | {name for name, _ in _entries(island_folder)}
-    for name in sorted(requests.keys() - known):
-        if wanted := still_wanted(name, requests[name], agreed):
+    carried = without_overruled(requests, histories)
+    own = dict(_entries(island_folder))
+    for name in sorted(carried.keys() - adopted):
+        request = carried[name]
+        # With its stage, the request yields to the later ones, also if this island has made it.
+        stage = {IN_STAGE: request.get(IN_STAGE, 0)} if IN_STAGE in request or has_plan(agreed) else {}
+        wanted = own[name] if name in own else still_wanted(name, request | stage, agreed)
+        if wanted and wanted | stage != own.get(name):
             logger.info("this history lacks the amendment %s, so it is requested again", wanted)
             try:
-                ask(island_folder, name, wanted)
+                ask(island_folder, name, wanted | stage)
             except OSError as error:
                 logger.warning("%s", unwritable(IslandPaths(island_folder).amendments, error))
     note_offered(island_folder.parent, requests.keys(), generation)

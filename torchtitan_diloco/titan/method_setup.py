@@ -108,6 +108,8 @@ def build_setup(
         rewarm_steps=rewarm_steps,
         has_hub=built_in and transport.uses_hub,
         tokens=config.token_budget,
+        stages=config.stage_plan,
+        stage_names=config.stage_names,
         cooldown_start=config.cooldown_start,
         checkpoints=Path(trainer.checkpointer.folder) if config.checkpoint.enable else None,
         site=site_name(config),

@@ -15,6 +15,7 @@ from torchtitan_diloco.config.schema.diloco import (
 )
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.config.schema.run import BaseCalls
+from torchtitan_diloco.outer.history.stages import Plan
 from torchtitan_diloco.titan.api import Trainer
 
 
@@ -56,6 +57,10 @@ class IslandTrainerConfig(Trainer.Config):
     """End the run when this many tokens are merged (training.tokens)."""
     cooldown_start: Annotated[int, tyro.conf.Suppress] = 0
     """The merged tokens at which the cooldown of training.cooldown_tokens begins; 0 without one."""
+    stage_plan: Annotated[Plan, tyro.conf.Suppress] = field(default_factory=list)
+    """The [[stages]] of the file."""
+    stage_names: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
+    """The names of the sources in the weights of stages."""
     weights_at: Annotated[tuple[int, ...], tyro.conf.Suppress] = ()
     """The islands that begin with pretrained weights. No other island may then start the run."""
     site: Annotated[str, tyro.conf.Suppress] = ""

@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.data.auditing.history import (
     Entry,
     History,
@@ -30,6 +31,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.model import ACTIVE, Run
 from torchtitan_diloco.observe.views.states import state_of
+from torchtitan_diloco.outer.history.stages import describe_weights, threshold_of
 from torchtitan_diloco.outer.samples.assignment import held_streams, stream
 from torchtitan_diloco.outer.samples.leases import is_lease
 from torchtitan_diloco.outer.samples.places import Layout
@@ -79,6 +81,18 @@ class EarlyRepeats:
     unread: int
 
 
+@dataclass(frozen=True, slots=True)
+class Mixture:
+    """The samples that the recorded slots from ``slot`` on have consumed under one set of weights, by source name.
+
+    ``at_tokens`` is the threshold of the stage that has set them, or 0 for those of the file or of ``amend``.
+    """
+
+    slot: int
+    at_tokens: int
+    consumed: dict[str, int]
+
+
 @dataclass(slots=True)
 class Report:
     """Result of an audit.
@@ -87,7 +101,7 @@ class Report:
     of the last checkpoint. ``empty`` means that no island has joined yet. ``problems`` lists policy violations and ledger
     inconsistencies. ``missing_islands`` are known to take part but have no ledger here. ``partial`` means that they may
     have consumed samples that these ledgers do not record, so the counts are not the run's. ``divided`` names the sources of
-    which each site stores a share.
+    which each site stores a share. ``mixtures`` is empty unless the run has changed its weights.
     """
 
     slot: int = -1
@@ -100,6 +114,7 @@ class Report:
     missing_islands: list[int] = field(default_factory=list)
     partial: bool = False
     divided: list[str] = field(default_factory=list)
+    mixtures: list[Mixture] = field(default_factory=list)
 
     @property
     def ok(self) -> bool:
@@ -265,6 +280,7 @@ def audit(ledgers: Sequence[IslandLedger]) -> Report:
         on_chain = {entry["lineage"] for entry in chain} | {head["lineage"]}
         _add_reads(found, group, on_chain, report.lineage)
         held |= _held(chain, group)
+        report.mixtures = _mixtures(chain, sources)
         for name, more in found.items():
             spans[name] += more
     spans = _by_stream(spans, sources)
@@ -404,6 +420,23 @@ def _follow(
     report.slot = max(report.slot, head["slot"] - (head["kind"] == "head"))
     report.lineage = head["lineage"]
     return spans
+
+
+def _mixtures(chain: Sequence[Entry], sources: Mapping[str, Mapping[str, Any]]) -> list[Mixture]:
+    commits = [entry for entry in chain if entry["kind"] == "commit"]
+    if not any("mixture" in entry for entry in commits):
+        return []
+    names = dict(zip(sources, stage_names([about["path"] for about in sources.values()]), strict=True))
+    found = []
+    for amendment, group in itertools.groupby(commits, lambda entry: entry.get("mixture", "")):
+        entries = list(group)
+        counts: Counter[str] = Counter()
+        for streams in (streams for entry in entries for streams in entry["consumed"].values()):
+            for name, (begin, end) in streams.items():
+                counts[source_of(name)] += end - begin
+        consumed = {name: counts[source] for source, name in names.items() if counts[source]}
+        found.append(Mixture(entries[0]["slot"], threshold_of(amendment), consumed))
+    return found
 
 
 def _skip(rollback: Entry, reached: dict[str, int], spans: dict[str, list[Span]]) -> None:
@@ -583,6 +616,12 @@ def describe_report(report: Report, tokens: Sequence[str] = ()) -> str:
         name = f"{row.source} {row.path[-20:]}"
         lines.append(f"{name:<34} {row.epoch:>5} " + " ".join(f"{cell:>10}" for cell in cells))
     lines += tokens
+    for mixture in report.mixtures:
+        stage = f", the stage at {mixture.at_tokens:,} tokens" if mixture.at_tokens else ""
+        samples = sum(mixture.consumed.values())
+        lines.append(
+            f"from slot {mixture.slot}{stage}: {describe_weights(mixture.consumed)} of {samples} samples"
+        )
     for row in () if report.partial else report.epochs:
         for lost in row.ranges[:_SHOWN_RANGES]:
             lines.append(

@@ -80,6 +80,7 @@ def is_entry(kind: str, entry: dict[str, Any]) -> bool:
         msgspec.convert(entry, _SCHEMAS.get(kind, Any), str_keys=True, dec_hook=_parse_text)
         if "leases" in entry:
             Leases.from_json(entry["leases"])
+        msgspec.convert(entry.get("mixture", ""), str)
     except ValueError:
         return False
     return True

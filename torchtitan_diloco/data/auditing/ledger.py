@@ -10,7 +10,8 @@ that are on no chain any more, and ``audit`` skips them. Lines are JSON objects 
 - ``head``: the island's position after it joined or healed. lineage, slot, tokens_total, positions, and with elastic
   data the table of leases. Leases appear in all entries as streams do (see ``outer.samples.leases``).
 - ``commit``: a slot. lineage, parent (lineage before), slot, tokens_total, consumed and skipped (island -> stream ->
-  [from, to)), members (island -> shards it holds), and optionally skip_cause.
+  [from, to)), members (island -> shards it holds), and optionally skip_cause and mixture (the id of the amendment
+  whose weights apply).
 - ``dropped``: read and trained on, but no longer part of this island's weights. lineage, streams, cause.
 - ``fork``: the island's history has lost against another. slot: its entries from that slot on are not the run's.
 - ``rollback``: the island follows a rollback. generation, step, slot, lineage, positions (see ``outer.history.rollback``).
@@ -104,6 +105,7 @@ class Ledger:
         skipped: Mapping[int, Ranges],
         members: Mapping[int, Mapping[str, str]],
         skip_cause: str = "",
+        mixture: str = "",
     ) -> None:
         """Record a committed slot, which finalizes this island's reads."""
         self._write(
@@ -116,6 +118,7 @@ class Ledger:
             skipped=dict(sorted(skipped.items())),
             members=dict(sorted(members.items())),
             **({"skip_cause": skip_cause} if skip_cause and any(skipped.values()) else {}),
+            **({"mixture": mixture} if mixture else {}),
         )
         self._lineage = lineage
         self.read({})

@@ -45,6 +45,7 @@ from torchtitan_diloco.outer.history.lineage import (
     is_replaced,
 )
 from torchtitan_diloco.outer.history.rollback import Rollback, united, unpack
+from torchtitan_diloco.outer.history.stages import latest_stages
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.store.migrations.records import marks_from_numbers
@@ -90,6 +91,7 @@ class Marker:
         self._was_member = hello.island in primary.saved.islands
         self._requests: dict[str, dict[str, Any]] = {}
         self._budgets: Budgets = ()
+        self._stages: dict[str, int] = {}
         self._tokens = 0
         self._takeovers: tuple[Takeover, ...] = ()
         self._fragments = 1
@@ -105,6 +107,7 @@ class Marker:
         self.is_new = not state.turn
         self._requests = requests_of(state.amendments)
         self._budgets = budgets_of(state.amendments)
+        self._stages = latest_stages(state.amendments)
         self._tokens = state.merged_tokens
         self._rollbacks = state.rollbacks
         self._takeovers = state.takeovers
@@ -273,6 +276,7 @@ class Marker:
             ended=ended,
             place=self._place,
             amendments=self._requests,
+            stages=self._stages,
             tokens=self._tokens,
             budgets=self._budgets,
             is_ending=self.is_ending and not ended,
@@ -293,7 +297,15 @@ class Marker:
 
 def _outline(mark: Mark) -> tuple[object, ...]:
     """Return all but the progress, apart from whether there is any."""
-    history = mark.began, mark.generation, bool(mark.standing), mark.term, mark.amendments, mark.budgets
+    history = (
+        mark.began,
+        mark.generation,
+        bool(mark.standing),
+        mark.term,
+        mark.amendments,
+        mark.budgets,
+        mark.stages,
+    )
     return *history, mark.holders, mark.length, mark.since, mark.is_ending, mark.has_no_data
 
 

@@ -14,7 +14,14 @@ from torchtitan_diloco.hub.storage.store import Store
 from torchtitan_diloco.net.hub_commands import AMEND_CHOICES, AmendmentEntry, require_amendable_method
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.budget import is_automatic
-from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, WEIGHTS, Amendment, Changes
+from torchtitan_diloco.outer.history.amendments import (
+    AMENDABLE,
+    LR_SCALE,
+    STAGES,
+    WEIGHTS,
+    Amendment,
+    Changes,
+)
 from torchtitan_diloco.outer.history.in_effect import changes_of, describe_request
 from torchtitan_diloco.outer.slots import SlotClock
 
@@ -87,13 +94,14 @@ class AmendmentQueue:
             self.notice = f"{self.notice}; {text}" if self.notice else text
 
     def due(
-        self, spec: RunSpec, slot: int, clock: SlotClock, agreed: Sequence[Amendment], holds: Collection[Mapping[str, str]]
+        self, spec: RunSpec, slot: int, clock: SlotClock, agreed: Sequence[Amendment],
+        holds: Collection[Mapping[str, str]], merged: int,
     ) -> dict[str, Changes]:  # fmt: skip
         """Return the changes for ``slot`` to adopt, by id, and drop the requests that do not fit the run."""
         found = {}
         for entry in self.pending(agreed):
             try:
-                found[entry.id] = fitted(entry.changes, spec, slot, clock, agreed, holds, entry.id)
+                found[entry.id] = fitted(entry.changes, spec, slot, clock, agreed, holds, merged, entry.id)
             except ValueError as error:
                 self.drop([entry.id], str(error))
         return found
@@ -116,7 +124,7 @@ def require_values(request: Mapping[str, Any]) -> None:
 
 def fitted(
     request: Mapping[str, Any], spec: RunSpec, slot: int, clock: SlotClock, agreed: Sequence[Amendment],
-    holds: Collection[Mapping[str, str] | None], name: str | None = None,
+    holds: Collection[Mapping[str, str] | None], merged: int, name: str | None = None,
 ) -> Changes:  # fmt: skip
     """Apply ``changes_of`` to the hub's run. Raises ValueError.
 
@@ -126,6 +134,8 @@ def fitted(
         require_amendable_method(spec.settings["semi_sync.method"], request)
     except UserError as error:
         raise ValueError(str(error)) from None
+    if STAGES in request and not spec.settings.get("data.shared"):
+        raise ValueError(f"{STAGES}: the run must have [[data.sources]] that all islands share")
     orders = {tuple(each) for each in holds if each is not None}
     if WEIGHTS in request and len(orders) > 1:
         raise ValueError(
@@ -134,6 +144,6 @@ def fitted(
         )
     sources = orders.pop() if orders else [str(i) for i in range(len(request.get(WEIGHTS, ())))]
     return changes_of(
-        request, slot, clock, agreed, name=name,
+        request, slot, clock, agreed, name=name, merged=merged,
         configured=spec.settings.__getitem__, sources=sources, overlap=spec.overlap, steps=spec.settings["training.steps"],
     )  # fmt: skip

@@ -332,7 +332,15 @@ class Hub:
             if run.spec is not None and run.state is not None:
                 latest = [each.members for _, each in sorted(run.records.items()) if each.members][-1:]
                 holds = [one for members in latest for one in members.values()]
-                fitted(entry.changes, run.spec, run.state.slot, run.clock, run.amendments, holds)
+                fitted(
+                    entry.changes,
+                    run.spec,
+                    run.state.slot,
+                    run.clock,
+                    run.amendments,
+                    holds,
+                    run.state.merged_tokens,
+                )
             return run.requests.add(entry, run.amendments)
         except ValueError as error:
             raise RequestError("malformed", str(error)) from None
@@ -340,11 +348,13 @@ class Hub:
     def _choose_amendments(self, slot: OpenSlot) -> None:
         """Add the operator's requests to the islands'."""
         run = self.run
-        assert run.spec is not None and slot.participants is not None
+        assert run.spec is not None and run.state is not None and slot.participants is not None
         asked = dict(slot.participants.asked)
         if run.requests:
             holds = [header.holds for header in slot.headers.values()]
-            asked |= run.requests.due(run.spec, slot.slot, run.clock, run.amendments, holds)
+            asked |= run.requests.due(
+                run.spec, slot.slot, run.clock, run.amendments, holds, run.state.merged_tokens
+            )
         slot.participants = replace(slot.participants, asked=asked)
 
     # ---- merging ---------------------------------------------------------------------------------------------------

@@ -92,6 +92,9 @@ class SummaryBuilder(Struct):
                 self.summary.budget = latest.tokens, latest.merged
                 self.summary.configured_budget = latest.configured
                 continue
+            if kind is records.Stages:  # likewise
+                self.summary.stages = list(group)[-1].stages
+                continue
             if kind is records.Skip:  # likewise
                 self.summary.skipped_steps += sum(event.count for event in group)
                 continue
@@ -496,6 +499,7 @@ class SummaryBuilder(Struct):
             losses = point.losses - before.losses
             summary.loss = (point.loss_sum - before.loss_sum) / losses if losses > 0 else None
             summary.budget, self._lost_count = None, True  # until the island reports its merged tokens again
+        summary.stages = [stage for stage in summary.begun_stages if (stage.step or 0) <= step]
         if (summary.checkpoint_step or 0) > step:
             summary.checkpoint_t = summary.checkpoint_step = None
         summary.merges, summary.contributed, summary.contributions, summary.digest = [], None, {}, None

@@ -188,6 +188,24 @@ class Fault(Struct):
             self.is_planned = self.kind == "stopped" and migrations.is_planned(self.reason)
 
 
+class Stage(Struct, frozen=True, omit_defaults=True):
+    """One of a run's [[stages]].
+
+    Attributes:
+        number: From 2, because the sources' own weights are the first stage.
+        at_tokens: The merged tokens at which it is due. Its settings apply about one sync interval later.
+        weights: Those above 0, by the sources' names.
+        step: The island's last step before it; None until it has begun.
+    """
+
+    number: int
+    at_tokens: int
+    weights: dict[str, float]
+    lr_scale: float | None = None
+    sync_every: int | None = None
+    step: int | None = None
+
+
 class Summary(Struct):
     """All incarnations of one island, up to the latest event at ``totals.t``.
 
@@ -227,6 +245,7 @@ class Summary(Struct):
         rejections: Island -> how many of its deltas this one saw rejected, and the latest such slot.
         budget: The run's token budget and its merged tokens, as the island last saw them.
         configured_budget: The budget in the island's own configuration.
+        stages: The run's [[stages]], as the island last saw them, without those that a branch has passed.
         rollbacks: The run's step after each rollback that the island has followed, by generation.
         package_version: That of the latest incarnation; "" if unknown.
         merge_tokens: Slot of ``merges`` -> the tokens of all its deltas and of the island's own. 0 stands for unknown.
@@ -332,6 +351,12 @@ class Summary(Struct):
     trained_node_s: float = 0.0
     is_chain_stopped: bool = False
     peaks: list[tuple[float, int]] = []
+    stages: list[Stage] = []
+
+    @property
+    def begun_stages(self) -> list[Stage]:
+        """The stages that the run has adopted, in order."""
+        return [stage for stage in self.stages if stage.step is not None]
 
     @property
     def last_slot(self) -> int:

@@ -7,6 +7,7 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
+from torchtitan_diloco.observe.summary.model import Stage
 from torchtitan_diloco.observe.token_counts import TokenCounts
 from torchtitan_diloco.store.migrations import records as migrations
 
@@ -128,6 +129,10 @@ class Budget(Record):
     configured: int | None = None
 
 
+class Stages(Record):
+    stages: list[Stage] = []
+
+
 class Alert(Record):
     kind: str
     message: str = ""
@@ -200,7 +205,7 @@ class End(Record):
 Known = (
     Start | Join | Rewind | Inner | Validation | Round | Outlier | Amend | Account | Budget | Alert | Consensus
     | Waiting | Heal | Checkpoint | Milestone | Branch | Drain | Leave | Error | End | Skip | Guard | Mixture | Unmerged
-    | Job
+    | Job | Stages
 )  # fmt: skip
 _TYPES = {kind.__struct_config__.tag: kind for kind in get_args(Known)}
 KINDS = frozenset(_TYPES)

@@ -4,6 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from msgspec import to_builtins
+
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.observe.summary.model import ACTIVE, Run, Summary
@@ -11,6 +13,7 @@ from torchtitan_diloco.observe.views.states import advancing, is_finished, runni
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, percent, short_count
 from torchtitan_diloco.observe.views.tokens import RecentMerges
 from torchtitan_diloco.outer.budget import other_budget
+from torchtitan_diloco.outer.history.stages import describe_stage
 from torchtitan_diloco.util.durations import usual_s
 from torchtitan_diloco.util.units import duration
 
@@ -131,6 +134,36 @@ def budget_text(status: Row) -> str:
         return ""
     text = f"{status['budget_share']:.1%} of the budget of {status['budget_tokens']:,} tokens"
     return f"{text}, about {duration(status['time_left_s'])} left" if status["time_left_s"] else text
+
+
+def stage_fields(run: Run) -> dict[str, Any]:
+    """Return the current and the next stage for `status --json`. The current one is None until the second begins."""
+    summaries = run.summaries()
+    # An absent island may know an earlier plan, or a history that the run has left.
+    informed = [summaries[i] for i in advancing(run) if i in summaries] or summaries.values()
+    latest = max(
+        informed,
+        key=lambda one: (max(one.rollbacks, default=0), (one.budget and one.budget[1]) or 0),
+        default=Summary(),
+    )
+    current = latest.begun_stages[-1:]
+    later = [stage for stage in latest.stages if not current or stage.number > current[0].number]
+    return {
+        "stage": to_builtins(current[0]) if current else None,
+        "next_stage": to_builtins(later[0]) if later else None,
+    }
+
+
+def stage_lines(status: Row) -> Iterator[str]:
+    """Describe the current and the next stage, if the run has stages."""
+    current = status.get("stage")
+    later = status.get("next_stage")
+    if current:
+        yield f"In stage {current['number']}, which began {describe_stage(current)}."
+    elif later:
+        yield f"In stage {later['number'] - 1}."
+    if later:
+        yield f"Stage {later['number']} begins {describe_stage(later)}."
 
 
 def minor_clock(steps: Mapping[int, tuple[float, int]]) -> Iterator[Finding]:

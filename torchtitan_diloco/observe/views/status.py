@@ -119,6 +119,7 @@ def run_status(run: Run) -> dict[str, Any]:
         "tokens": sum(row["tokens"] or 0 for row in islands),
         **tokens.token_fields(tokens.run_account(run, accounts)),
         **completion.budget_fields(run),
+        **completion.stage_fields(run),
         "islands": islands,
         "scores": [{"step": one.step, "tokens": one.tokens, "scores": one.scores} for one in run.scores],
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],

@@ -10,7 +10,7 @@ from rich.console import Console, Group
 from rich.text import Text
 
 from torchtitan_diloco.observe.views.alerts import alert_line
-from torchtitan_diloco.observe.views.completion import node_table
+from torchtitan_diloco.observe.views.completion import node_table, stage_lines
 from torchtitan_diloco.observe.views.losses import held_out_island_table
 from torchtitan_diloco.observe.views.scores import score_table
 from torchtitan_diloco.observe.views.status import (
@@ -61,7 +61,7 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
     verdict = status["verdict"]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
     totals = [headline(status)] if details else wrap(headline(status, with_progress=False), min(width, WIDTH))
-    notes = [*totals, *_latest_validation(status), *island_notes(status)]
+    notes = [*totals, *stage_lines(status), *_latest_validation(status), *island_notes(status)]
     return Group(
         Text(printable(f"{status['run']}: {verdict['text']}"), f"bold {STYLES[verdict['state']]}"),
         *(_all_tables(status, width) if details else _brief_tables(status, width)),

@@ -8,6 +8,7 @@ and the scale of the inner learning rate.
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from typing import Any, get_args
 
 from torchtitan_diloco.outer import spec
@@ -24,6 +25,12 @@ TOKENS = "training.tokens"
 LR_SCALE = "optimizer.lr_scale"
 """A factor on each island's configured inner learning rate. It replaces any earlier factor."""
 LARGEST_LR_SCALE = 10
+STAGES = "stages"
+"""The plan of the stages. See ``outer.history.stages``."""
+STAGE_SETTINGS = {"weights": WEIGHTS, "lr_scale": LR_SCALE, "sync_every": SYNC_EVERY}
+"""Key of a stage -> the setting that it amends."""
+FILE_PLAN = "file-plan"
+"""The id of the amendment with which a run takes its stages from an island's file."""
 LAST_STEP = "last_step"
 """Not a setting: [the token budget that is spent, the run progress at which the run ends]. See ``outer.budget``."""
 
@@ -39,6 +46,20 @@ def _is_count(value: Any) -> bool:
     return type(value) is int and 0 <= value < 1 << 53
 
 
+def _is_stage(value: Any) -> bool:
+    if not (isinstance(value, dict) and _is_count(value.get("at_tokens")) and value["at_tokens"]):
+        return False
+    names = value.keys() - {"at_tokens"}
+    is_valid = all(name in STAGE_SETTINGS and AMENDABLE[STAGE_SETTINGS[name]](value[name]) for name in names)
+    return is_valid and any(value.get("weights", {}).values())
+
+
+def _is_plan(value: Any) -> bool:
+    if not (isinstance(value, list) and all(map(_is_stage, value))):
+        return False
+    return all(earlier["at_tokens"] < later["at_tokens"] for earlier, later in pairwise(value))
+
+
 AMENDABLE: dict[str, Callable[[Any], bool]] = {
     SYNC_EVERY: lambda value: type(value) is int and value >= 1,
     LR: lambda value: _is_number(value, 0, 100),
@@ -48,6 +69,7 @@ AMENDABLE: dict[str, Callable[[Any], bool]] = {
     WEIGHTS: lambda value: isinstance(value, dict) and all(_is_number(w, 0, 1e9) for w in value.values()),
     TOKENS: _is_count,
     LR_SCALE: lambda value: _is_number(value, 0, LARGEST_LR_SCALE) and value > 0,
+    STAGES: _is_plan,
 }
 """Amendable setting -> validator of its values."""
 
@@ -114,7 +136,7 @@ def at(amendments: Iterable[Amendment], key: str, founded: Any, slot: int) -> An
 
 def amended(amendments: Iterable[Amendment]) -> set[str]:
     """Return the amended settings that islands need not configure alike, because the run's values apply."""
-    return {key for amendment in amendments for key in amendment.changes} - {TOKENS, LAST_STEP}
+    return {key for amendment in amendments for key in amendment.changes} - {TOKENS, STAGES, LAST_STEP}
 
 
 def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str]) -> list[str]:

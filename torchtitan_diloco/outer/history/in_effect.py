@@ -1,9 +1,10 @@
 """Turn the requests of ``torchtitan-diloco amend`` into amendments, and those into the settings in effect.
 
-Of several requests for a setting, the latest wins. Islands, the hub and commands all use this module, so it does not
-import torch.
+Of several requests for a setting, the latest wins, and it holds until a stage sets that setting. Islands, the hub and
+commands all use this module, so it does not import torch.
 """
 
+import math
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -13,6 +14,7 @@ from torchtitan_diloco.outer.budget import AgreedBudget, Budget, Budgets, budget
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
     LR_SCALE,
+    STAGES,
     SYNC_EVERY,
     TOKENS,
     WEIGHTS,
@@ -20,6 +22,14 @@ from torchtitan_diloco.outer.history.amendments import (
     Changes,
     at,
     check,
+)
+from torchtitan_diloco.outer.history.stages import (
+    describe_plan,
+    is_stage,
+    latest_stages,
+    plan_in_effect,
+    require_same_past,
+    threshold_of,
 )
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
@@ -30,6 +40,8 @@ INHERITED = "inherited-"
 
 Request = Mapping[str, Any]
 """Setting -> new value."""
+IN_STAGE = "in_stage"
+"""Not a setting: in a request that another history has adopted, the ``at_tokens`` of the stage that had begun there."""
 
 REPLACED = "the run has adopted a later request for the same settings; to change them again, repeat `amend`"
 
@@ -41,10 +53,13 @@ def new_request_id() -> str:
 
 def describe_request(request: Request) -> str:
     """Format a request. Weights appear in the order of their sources, whose names in the run may be digests."""
-    shown = {
-        key: list(value.values()) if isinstance(value, dict) else value for key, value in request.items()
-    }
-    return ", ".join(f"{key} = {value}" for key, value in shown.items())
+    return ", ".join(f"{key} = {describe_value(key, request[key])}" for key in request if key != IN_STAGE)
+
+
+def describe_value(key: str, value: Any) -> str:
+    if key == STAGES:
+        return describe_plan(value)
+    return str(list(value.values()) if isinstance(value, dict) else value)
 
 
 def settings_in_effect(
@@ -61,23 +76,51 @@ def settings_in_effect(
         values[TOKENS] = Budget(configured[TOKENS]).in_effect(amendments).tokens
     elif TOKENS in configured:
         values[TOKENS] = AgreedBudget.of(amendments).tokens
+    if STAGES in configured:
+        values[STAGES] = plan_in_effect(amendments, configured[STAGES])
     return values
+
+
+def mixture_at(amendments: Iterable[Amendment], slot: int) -> str:
+    """Return the id of the amendment whose weights apply at a slot, or "" for the configured ones."""
+    names = [each.id for each in amendments if WEIGHTS in each.changes and each.slot <= slot]
+    return names[-1] if names else ""
 
 
 def requested(amendments: Iterable[Amendment]) -> list[Amendment]:
     """Select the amendments that come from the ``amend`` command. Their ids sort by the time of the request."""
-    return [each for each in amendments if not (is_automatic(each) or each.id.startswith(INHERITED))]
+    return [
+        each
+        for each in amendments
+        if not (is_automatic(each) or is_stage(each) or each.id.startswith(INHERITED))
+    ]
 
 
-def requests_of(amendments: Iterable[Amendment]) -> dict[str, dict[str, Any]]:
+def requests_of(amendments: Sequence[Amendment]) -> dict[str, dict[str, Any]]:
     """Return the requests by id, in the form in which another history of the run can adopt them."""
-    return {each.id: {key: pair[1] for key, pair in each.changes.items()} for each in requested(amendments)}
+    requests = {
+        each.id: {key: pair[1] for key, pair in each.changes.items()} for each in requested(amendments)
+    }
+    stage = None
+    for each in amendments:
+        if is_stage(each):
+            stage = threshold_of(each.id)
+        elif stage and each.id in requests:
+            requests[each.id][IN_STAGE] = stage
+    return requests
 
 
-def still_wanted(name: str, request: Request, agreed: Iterable[Amendment]) -> dict[str, Any]:
-    """Return the part of the request with the id ``name`` that no later, adopted request has replaced."""
+def without_staged(request: Request, stages: Mapping[str, int]) -> dict[str, Any]:
+    """Remove ``IN_STAGE`` from a request, and the settings that a later one of the ``latest_stages`` has set."""
+    stage = request.get(IN_STAGE, math.inf)
+    return {key: value for key, value in request.items() if key != IN_STAGE and stages.get(key, 0) <= stage}
+
+
+def still_wanted(name: str, request: Request, agreed: Sequence[Amendment]) -> dict[str, Any]:
+    """Return the part of the request with the id ``name`` that no later, adopted request or stage has replaced."""
     replaced = {key for each in requested(agreed) if each.id > name for key in each.changes}
-    return {key: value for key, value in request.items() if key not in replaced}
+    unstaged = without_staged(request, latest_stages(agreed))
+    return {key: value for key, value in unstaged.items() if key not in replaced}
 
 
 def without_overruled(
@@ -105,21 +148,26 @@ def with_pending(agreed: Sequence[Amendment], pending: Mapping[str, Request]) ->
 def repairs(agreed: Sequence[Amendment]) -> dict[str, Changes]:
     """Return the amendments that restore each latest request which an older one has replaced, by id.
 
-    That happens if the older request was already on its way when the run adopted the newer one.
+    That happens if the older request was already on its way when the run adopted the newer one. If a stage has set the
+    setting after the newer one, the stage's value is the right one.
     """
     found: dict[str, dict[str, list[Any]]] = {}
     made = requested(agreed)
-    for key, applied in {key: each for each in made for key in each.changes}.items():
+    for key in dict.fromkeys(key for each in made for key in each.changes):
         latest = max((each for each in made if key in each.changes), key=lambda each: each.id)
-        if latest is not applied and not (key == TOKENS and latest.id in overruled([budgets_of(agreed)])):
-            pair = [applied.changes[key][1], latest.changes[key][1]]
+        since = [each for each in agreed[agreed.index(latest) :] if key in each.changes]
+        right = [latest, *filter(is_stage, since)][-1]
+        applied = [each for each in since if each in made or is_stage(each)][-1]
+        if right is not applied and not (key == TOKENS and latest.id in overruled([budgets_of(agreed)])):
+            pair = [applied.changes[key][1], right.changes[key][1]]
             found.setdefault(f"{latest.id}+{applied.id}", {})[key] = pair
     return dict(found)
 
 
 def changes_of(
     request: Request, slot: int, clock: SlotClock, agreed: Sequence[Amendment], *,
-    configured: Callable[[str], Any], sources: Sequence[str], overlap: int, steps: int, name: str | None = None,
+    configured: Callable[[str], Any], sources: Sequence[str], overlap: int, steps: int,
+    name: str | None = None, merged: int = 0,
 ) -> Changes:  # fmt: skip
     """Return the changes for ``slot`` to adopt. Raises ValueError if the run cannot take them.
 
@@ -129,12 +177,14 @@ def changes_of(
         configured: Returns a setting's value in the configuration.
         steps: See ``require_exchange``.
         name: The request's id, unless it is being made now. Settings that a later request has changed are left out.
+        merged: The run's merged tokens.
     """
     wanted = request if name is None else still_wanted(name, request, agreed)
     if request and not wanted:
         raise ValueError(f"{describe_request(request)}: {REPLACED}")
-    in_file = {key: configured(key) for key in (wanted.keys() & AMENDABLE.keys()) - {TOKENS, *NOT_CONFIGURED}}
-    before = settings_in_effect({**in_file, TOKENS: 0}, agreed, slot)
+    unset: dict[str, Any] = {TOKENS: 0, STAGES: []}  # until the run adopts them
+    in_file = {key: configured(key) for key in (wanted.keys() & AMENDABLE.keys()) - {*unset, *NOT_CONFIGURED}}
+    before = settings_in_effect(in_file | unset, agreed, slot)
     pairs = {}
     for key, value in wanted.items():
         if key == WEIGHTS and isinstance(value, list):
@@ -145,6 +195,11 @@ def changes_of(
     check(pairs)
     if TOKENS in pairs and not (clock.budget and pairs[TOKENS][1]):
         raise ValueError(f"{TOKENS}: only a run that has a token budget can be given another budget")
+    if STAGES in pairs and not clock.budget:
+        raise ValueError(f"{STAGES}: only a run that has a token budget can have stages")
+    # The user was told that the run has the plan of a lost history, so this one takes it even if it is further on.
+    if STAGES in pairs and IN_STAGE not in request:
+        require_same_past(before[STAGES], wanted[STAGES], merged)
     require_exchange(pairs, slot, clock, overlap, steps)
     return pairs
 

@@ -14,6 +14,7 @@ from torchtitan_diloco.data.reading.walk import Spans
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.outer.history.in_effect import mixture_at
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.samples.assignment import furthest, lasting_share, share_of
@@ -380,6 +381,7 @@ class DataAssignment:
             skipped=skipped,
             members=outcome.members,
             skip_cause=skip_cause,
+            mixture=mixture_at(after.amendments, outcome.slot),
         )
 
     def after_slot(self, outer: OuterState | None, outcome: Outcome, *, discarded: bool) -> bool:

@@ -24,6 +24,7 @@ from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.stages import plan_of, tables_of
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint
 from torchtitan_diloco.config.validation.consistency import (
     agreed_settings,
@@ -65,6 +66,7 @@ from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
     LR_SCALE,
+    STAGES,
     TOKENS,
     WEIGHTS,
     Amendment,
@@ -78,6 +80,7 @@ from torchtitan_diloco.outer.history.in_effect import (
     settings_in_effect,
     with_pending,
 )
+from torchtitan_diloco.outer.history.stages import describe_plan, is_stage
 from torchtitan_diloco.outer.samples.leases import ELASTIC
 from torchtitan_diloco.outer.spec import CORPUS_FACTS, MANIFEST
 from torchtitan_diloco.store.amendment_requests import asked
@@ -138,10 +141,11 @@ class Amended:
         return values | {WEIGHTS: weights if len(weights) == len(configured) else configured}
 
     def as_config(self) -> RunConfig:
-        """Return the file with the budget and the weights in effect, which decide how much of each source is read."""
+        """Return the file with the budget, the stages and the weights in effect, which decide how much is read."""
         config = deepcopy(self.config)
         values = self.in_effect()
         config.training.tokens = config.training.tokens and values[TOKENS]
+        config.stages = tables_of(values[STAGES], config)
         if values[WEIGHTS] != estimated_weights(config):
             for source, weight in zip(config.data.sources, values[WEIGHTS], strict=True):
                 source.weight = weight
@@ -157,11 +161,9 @@ class Amended:
         in_effect = self.in_effect()
         amend = f"torchtitan-diloco amend {shlex.quote(str(file))}"
         for key, value in _in_file(self.config).items():
-            if _is_same(value, in_effect[key]) or (key == TOKENS and not value):
+            if _is_same(key, value, in_effect[key]) or (key == TOKENS and not value):
                 continue
-            fact = (
-                f"{key}: {_shown(value)} has no effect, because the run has adopted {_shown(in_effect[key])}"
-            )
+            fact = f"{key}: {_shown(key, value)} has no effect, because the run has adopted {_shown(key, in_effect[key])}"
             remedy = (
                 f"to change the run, use `{amend} {_option(key, value)}`; otherwise write the adopted value"
             )
@@ -171,13 +173,20 @@ class Amended:
                 yield self._spent(fact, value)
             elif self._is_edited(key, value, before):
                 yield self._rejected_edit(fact, remedy)
+            elif self._is_staged(key):
+                continue  # the file's value is that of the first stage
             elif any(key in each.changes for each in requested(self._amendments)):
                 yield Finding(f"{fact} from `amend`", severity="note")  # the remedy would undo that
             else:
                 yield Finding(f"{fact} from another file", remedy, severity="note")
-        if in_effect[LR_SCALE] != 1:
+        if in_effect[LR_SCALE] != 1 and not self._is_staged(LR_SCALE):
             scaled = f"optimizer.lr: `amend --lr-scale` multiplies it by {in_effect[LR_SCALE]:g}"
             yield Finding(scaled, severity="note")
+
+    def _is_staged(self, key: str) -> bool:
+        """Whether a stage has given a setting its value in effect."""
+        changing = [each for each in self._amendments if key in each.changes]
+        return any(map(is_stage, changing[-1:]))
 
     def _rejected_edit(self, fact: str, remedy: str) -> Finding:
         if self.may_be_behind:
@@ -190,7 +199,7 @@ class Amended:
     def _is_edited(self, key: str, value: Any, before: RunConfig | None) -> bool:
         """Without an earlier file, a value counts as an edit if the run has never had it. It records no file's weights."""
         if before is not None:
-            return not _is_same(value, _in_file(before)[key])
+            return not _is_same(key, value, _in_file(before)[key])
         return key != WEIGHTS and all(value not in each.changes.get(key, ()) for each in self.adopted)
 
     def _spent(self, fact: str, tokens: int) -> Finding:
@@ -206,25 +215,32 @@ class Amended:
 
 
 def _in_file(config: RunConfig) -> dict[str, Any]:
-    return {key: get(config, key) for key in _AMENDABLE_KEYS} | {WEIGHTS: estimated_weights(config)}
+    return {key: get(config, key) for key in _AMENDABLE_KEYS} | {
+        WEIGHTS: estimated_weights(config),
+        STAGES: plan_of(config),
+    }
 
 
-def _is_same(one: Any, other: Any) -> bool:
+def _is_same(key: str, one: Any, other: Any) -> bool:
     """Compare two values of a setting. Weights count only in proportion."""
-    if not isinstance(one, list):
+    if key != WEIGHTS:
         return bool(one == other)
     scaled = ((a * sum(other), b * sum(one)) for a, b in zip(one, other, strict=False))
     return len(one) == len(other) and all(math.isclose(*pair) for pair in scaled)
 
 
-def _shown(value: Any) -> str:
-    if isinstance(value, list):
+def _shown(key: str, value: Any) -> str:
+    if key == STAGES:
+        return describe_plan(value)
+    if key == WEIGHTS:
         return ",".join(f"{weight:g}" for weight in value)
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
 def _option(key: str, value: Any) -> str:
-    return f"--weights {_shown(value)}" if key == WEIGHTS else f"--{key} {value}"
+    if key == STAGES:
+        return "--stages"
+    return f"--weights {_shown(key, value)}" if key == WEIGHTS else f"--{key} {value}"
 
 
 def hub_state(config: RunConfig) -> dict[str, Any]:

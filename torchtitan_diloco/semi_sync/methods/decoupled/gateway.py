@@ -333,7 +333,7 @@ class Gateway:
         return max(next_of_fragment, after_outstanding)
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
-        return self.loop.live_config.wanted(slot, self.loop.clock, self.loop.data.sources())
+        return self.loop.amendments_for(slot)
 
     def choose_correction(self, scale: float) -> float:
         """Return the lower ``lr_scale`` that the island takes, or 0, and record it on the tape."""

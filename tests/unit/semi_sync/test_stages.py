@@ -1,0 +1,178 @@
+"""Stages: when they begin, and how they combine with `amend`, lost histories and branches."""
+
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+from harness.events import events
+from tests.helpers.event_schema import problems
+from tests.helpers.methods import method_of
+from tests.helpers.schedules import Feed, source
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.data.auditing.audit import Mixture, audit_run, describe_report
+from torchtitan_diloco.data.auditing.ledger import Ledger
+from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
+from torchtitan_diloco.outer.history.amendments import LR_SCALE, STAGES, WEIGHTS, Amendment
+from torchtitan_diloco.outer.history.in_effect import repairs, requests_of
+from torchtitan_diloco.outer.history.stages import Plan, stage_id
+from torchtitan_diloco.store.amendment_requests import ask, ask_again
+
+PLAN: Plan = [
+    {"at_tokens": 200, "weights": {"b": 1.0}, "lr_scale": 0.5},
+    {"at_tokens": 600, "weights": {"a": 1.0, "b": 3.0}, "sync_every": 20},
+]
+
+
+class Island:
+    """A lone island whose file reads only "a". A step has one sample and 10 tokens, and a sync interval 10 steps."""
+
+    def __init__(self, folder: Path, plan: Plan, names: Sequence[str] = "ab", inherited: int = 0) -> None:
+        self.folder = folder / "island-0"
+        self.feed = Feed([source(name, 1000, 4, float(name == "a")) for name in names], batch=1, island=0)
+        self.names = {each.name: name for each, name in zip(self.feed.sources, names, strict=True)}
+        net = MemoryNet()
+        self.method = method_of(
+            nn.Linear(3, 1, bias=False),
+            SemiSyncConfig(sync_every=10),
+            folder,
+            lambda merge: MemoryTransport(merge, net),
+            feed=self.feed,
+            ledger=Ledger(self.folder, 0),
+            steps=200,
+            tokens=2000,
+            stages=plan,
+            stage_names=names,
+        )
+        if inherited:
+            self.method.inherited_tokens = inherited
+            self.method.begin(0)
+        self.step = self.method.join(0)
+
+    def read(self, until: int) -> dict[str, int]:
+        seen: Counter[str] = Counter()
+        while self.step < until:
+            seen.update(self.names[name] for name, _, _ in self.feed.next_batch())
+            self.step = self.method.after_inner_step(self.step + 1, 10)
+        return seen
+
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        return events(self.folder, kind)
+
+
+def adopted(name: str, slot: int, key: str, value: Any) -> Amendment:
+    return Amendment(name, slot, {key: [value, value]})
+
+
+def test_each_stage_begins_one_sync_interval_after_its_threshold(tmp_path: Path) -> None:
+    island = Island(tmp_path, PLAN)
+    assert island.read(30) == {"a": 30}
+    assert island.method.lr_scale() == 0.5
+    assert island.read(70) == {"b": 40}
+    assert island.read(110) == {"a": 10, "b": 30}
+    assert island.method.loop.clock.due(8) == 110 and island.method.lr_scale() == 0.5
+    assert [event["slot"] for event in island.events("amend")] == [3, 7]
+    reports = island.events("stages")
+    assert [[stage["step"] for stage in each["stages"]] for each in reports] == [
+        [None, None],
+        [30, None],
+        [30, 70],
+    ]
+    assert problems(reports) == []
+
+
+def test_the_audit_has_the_samples_of_each_stage(tmp_path: Path) -> None:
+    island = Island(tmp_path, PLAN)
+    island.read(110)
+    a, b = island.names
+    report = audit_run([tmp_path])
+    assert report.mixtures == [
+        Mixture(0, 0, {a: 30}),
+        Mixture(3, 200, {b: 40}),
+        Mixture(7, 600, {a: 10, b: 30}),
+    ]
+    assert f"from slot 7, the stage at 600 tokens: {a} 25%, {b} 75% of 40 samples" in describe_report(report)
+
+
+def test_amended_weights_hold_until_the_next_stage(tmp_path: Path) -> None:
+    island = Island(tmp_path, PLAN)
+    island.read(30)
+    ask(island.folder, "1-a", {WEIGHTS: [1.0, 0.0]})
+    assert island.read(40) == {"b": 10}
+    assert island.read(70) == {"a": 30}
+    assert island.read(110) == {"a": 10, "b": 30}
+    assert island.events("error") == []
+
+
+@pytest.mark.parametrize("in_file", [[], PLAN[1:]], ids=["none", "others"])
+def test_amend_gives_a_run_stages(tmp_path: Path, in_file: Plan) -> None:
+    island = Island(tmp_path, in_file)
+    ask(island.folder, "1-a", {STAGES: PLAN[:1]})  # in the slot that also adopts the file's
+    assert island.read(110) == {"a": 30, "b": 80}
+
+
+def test_amend_changes_only_the_stages_that_have_not_begun(tmp_path: Path) -> None:
+    island = Island(tmp_path, PLAN)
+    island.read(20)  # the next slot adopts the first of them
+    ask(island.folder, "1-a", {STAGES: PLAN[1:]})
+    ask(island.folder, "2-a", {STAGES: [PLAN[0], {"at_tokens": 400, "weights": {"a": 1.0}}]})
+    island.read(30)
+    (error,) = island.events("error")
+    assert error["id"] == "1-a" and "at 200 tokens (b 100%, lr_scale = 0.5) has begun" in error["message"]
+    assert island.read(110) == {"b": 20, "a": 60}
+
+
+def test_a_stage_whose_sync_interval_does_not_fit_still_changes_the_mixture(tmp_path: Path) -> None:
+    island = Island(tmp_path, [{"at_tokens": 200, "weights": {"b": 1.0}, "sync_every": 500}])
+    assert island.read(50) == {"a": 30, "b": 20}
+    (error,) = island.events("error")
+    assert "keeps the sync interval" in error["message"]
+
+
+def test_a_branch_has_passed_the_stages_within_its_inherited_tokens(tmp_path: Path) -> None:
+    island = Island(tmp_path, PLAN, inherited=300)
+    assert island.read(40) == {"a": 40}
+    assert island.read(80) == pytest.approx({"a": 10, "b": 30}, abs=1)
+    assert [stage["number"] for stage in island.events("stages")[-1]["stages"]] == [3]
+
+
+@pytest.mark.parametrize("is_own", [False, True], ids=["from another site", "from this site"])
+@pytest.mark.parametrize(("step", "reads"), [(40, "a"), (60, "ab"), (70, "ab")])
+def test_the_weights_of_a_lost_history_yield_to_a_later_stage(
+    tmp_path: Path, step: int, reads: str, is_own: bool
+) -> None:
+    island = Island(tmp_path, PLAN)
+    island.read(step)
+    a, b = island.names
+    change = Amendment("1-a", 4, {WEIGHTS: [{}, {a: 1.0, b: 0.0}], LR_SCALE: [0.5, 0.1]})
+    lost = [adopted(stage_id(PLAN[0]), 3, WEIGHTS, {a: 0.0, b: 1.0}), change]
+    if is_own:
+        ask(island.folder, "1-a", {WEIGHTS: [1.0, 0.0], LR_SCALE: 0.1})
+    ask_again(island.folder, requests_of(lost), island.method.loop.live_config.agreed)
+    island.read(step + 20)
+    assert set(island.read(step + 28)) == set(reads)
+    assert island.method.lr_scale() == 0.1, "no later stage sets that"
+    assert island.events("error") == []
+
+
+def test_a_stage_is_not_undone_for_the_sake_of_requests_that_came_out_of_order() -> None:
+    newer = adopted("2", 1, LR_SCALE, 0.2)
+    older = adopted("1", 2, LR_SCALE, 0.1)
+    stage = adopted(stage_id(PLAN[0]), 3, LR_SCALE, 0.5)
+    assert repairs([newer, older, stage]) == {}
+    assert repairs([newer, stage, older]) == {"2+1": {LR_SCALE: [0.1, 0.5]}}
+
+
+def test_an_island_that_lacks_a_source_requests_it_by_name_and_the_others_translate_that(
+    tmp_path: Path,
+) -> None:
+    without = Island(tmp_path / "without", PLAN[1:], names="a")
+    without.read(70)
+    agreed = without.method.loop.live_config.agreed
+    island = Island(tmp_path / "with", [])
+    island.method.loop.live_config.restore(agreed)
+    a, b = island.names
+    assert island.method.loop.live_config.weights(7) == {a: 1.0, b: 3.0}

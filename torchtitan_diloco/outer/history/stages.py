@@ -1,0 +1,123 @@
+"""The stages of a run (``[[stages]]``), as a function of its amendments and its merged tokens.
+
+The list of stages, the *plan*, is an amendment. A run without one adopts that of an island's file, and ``amend --stages``
+replaces it. Each stage is another amendment, which every island requests once the merged tokens have reached it.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NotRequired, TypedDict
+
+from torchtitan_diloco.outer.history.amendments import (
+    FILE_PLAN,
+    STAGE_SETTINGS,
+    STAGES,
+    WEIGHTS,
+    Amendment,
+    Changes,
+)
+
+_STAGE_ID = re.compile(r"stage-([0-9]{16})-")
+"""A stage's id sorts after the requests of ``amend`` within a slot."""
+
+
+class PlannedStage(TypedDict):
+    """One stage of a plan. ``weights`` has those above 0, by the sources' names in the file."""
+
+    at_tokens: int
+    weights: dict[str, float]
+    lr_scale: NotRequired[float]
+    sync_every: NotRequired[int]
+
+
+Plan = list[PlannedStage]
+
+
+def plan_in_effect(amendments: Iterable[Amendment], configured: Plan) -> Plan:
+    """Return the latest plan of ``amend``, or else the one that the run has from a file, or else the ``configured``."""
+    plans = {each.id: each.changes[STAGES][1] for each in amendments if STAGES in each.changes}
+    from_file = plans.pop(FILE_PLAN, configured)
+    plan: Plan = next(reversed(plans.values()), from_file)
+    return plan
+
+
+def has_plan(amendments: Iterable[Amendment]) -> bool:
+    return any(STAGES in each.changes for each in amendments)
+
+
+def plan_request(amendments: Iterable[Amendment], configured: Plan) -> dict[str, Changes]:
+    """Return the amendment that gives the ``configured`` plan to a run without one, by id."""
+    return {FILE_PLAN: {STAGES: [[], configured]}} if configured and not has_plan(amendments) else {}
+
+
+def require_same_past(before: Plan, after: Plan, merged: int) -> None:
+    """Raise ValueError unless a new plan begins with the stages that the ``merged`` tokens have reached."""
+    for i, stage in enumerate(before):
+        if stage["at_tokens"] <= merged and after[i : i + 1] != [stage]:
+            raise ValueError(
+                f"{STAGES}[{i}]: the stage {describe_stage(stage)} has begun, so it and the stages before it must stay "
+                "as they are; add a later stage, or use `amend --weights`"
+            )
+
+
+def stage_id(stage: PlannedStage) -> str:
+    """Return the id of a stage's amendment. A stage that a new plan changes just as it begins gets another."""
+    content = hashlib.sha256(json.dumps(stage, sort_keys=True).encode()).hexdigest()[:8]
+    return f"stage-{stage['at_tokens']:016d}-{content}"
+
+
+def threshold_of(name: str) -> int:
+    """Return the ``at_tokens`` in the id of a stage's amendment, or 0 for any other id."""
+    found = _STAGE_ID.match(name)
+    return int(found[1]) if found else 0
+
+
+def is_stage(amendment: Amendment) -> bool:
+    return bool(threshold_of(amendment.id))
+
+
+def latest_stages(amendments: Iterable[Amendment]) -> dict[str, int]:
+    """Return the ``at_tokens`` of the latest stage that has set each setting."""
+    return {key: threshold_of(each.id) for each in amendments if is_stage(each) for key in each.changes}
+
+
+def due_stages(plan: Plan, amendments: Sequence[Amendment], merged: int, inherited: int) -> Plan:
+    """Return the stages that the ``merged`` tokens have reached and that the run has yet to adopt.
+
+    A branch has passed those within the tokens that it has ``inherited``.
+    """
+    adopted = {each.id for each in amendments}
+    first = max([inherited + 1, *latest_stages(amendments).values()])
+    return [
+        stage for stage in plan if first <= stage["at_tokens"] <= merged and stage_id(stage) not in adopted
+    ]
+
+
+def stage_request(stage: PlannedStage, sources: Mapping[str, str]) -> dict[str, Any]:
+    """Return the settings of a stage. ``sources`` maps the names in an island's file to those in the run."""
+    given: Mapping[str, Any] = stage
+    request = {setting: given[name] for name, setting in STAGE_SETTINGS.items() if name in given}
+    request[WEIGHTS] = dict.fromkeys(sources.values(), 0.0) | by_run_name(stage["weights"], sources)
+    return request
+
+
+def by_run_name(weights: Mapping[str, float], sources: Mapping[str, str]) -> dict[str, float]:
+    """Rename the ``sources`` among the weights. Another source keeps its name, which an island that has it translates."""
+    return {sources.get(name, name): weight for name, weight in weights.items()}
+
+
+def describe_weights(weights: Mapping[str, float]) -> str:
+    """Format weights as shares, such as "web 75%, code 25%"."""
+    total = sum(weights.values()) or 1.0
+    return ", ".join(f"{name} {100 * weight / total:.3g}%" for name, weight in weights.items())
+
+
+def describe_stage(stage: PlannedStage) -> str:
+    others = [f"{name} = {value}" for name, value in stage.items() if name in ("lr_scale", "sync_every")]
+    return f"at {stage['at_tokens']:,} tokens ({', '.join([describe_weights(stage['weights']), *others])})"
+
+
+def describe_plan(plan: Plan) -> str:
+    return "; ".join(map(describe_stage, plan)) or "none"
