@@ -344,7 +344,7 @@ def test_a_stopped_island_is_merged_once_although_the_hub_restarts(
 ) -> None:
     monkeypatch.setattr("torchtitan_diloco.hub.core.run.REMEMBERED", 1)
     config, mirror = config_of(2, {"max_staleness": 500}), Mirror(tmp_path / "near", tmp_path / "far", 0.1)
-    options = {"http": {}, "workers": {"crewed": PoolConfig(1)}, "spool": {"spools": [mirror.hub]}}[way]
+    options = {"http": {}, "workers": {"pool": PoolConfig(1)}, "spool": {"spools": [mirror.hub]}}[way]
     saved = []
     earlier_threads = set(threading.enumerate())
     with mirror:

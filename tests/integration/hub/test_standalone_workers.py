@@ -153,7 +153,7 @@ def test_workers_on_other_hosts_over_https_with_tokens(
     workers = [make_worker(f"w{k}", tokens=tokens, cert=cert, key=key) for k in range(2)]
 
     def hub() -> HubServer:
-        crewed = PoolConfig(urls=[w.url for w in workers], secret=secret, ca_file=ca)
+        pool = PoolConfig(urls=[w.url for w in workers], secret=secret, ca_file=ca)
         access = Access(read_tokens(tokens))
         return HubServer(
             "127.0.0.1",
@@ -164,7 +164,7 @@ def test_workers_on_other_hosts_over_https_with_tokens(
             access=access,
             cert=cert,
             key=key,
-            pool=crewed,
+            pool=pool,
         )
 
     def islands(url: str, incarnation: str) -> list[HubIsland]:
@@ -221,8 +221,8 @@ def test_faults_of_the_network_to_a_worker_change_no_bit(make_worker, make_hub, 
 
     reference = run_all(quiet)[0]
     with HubProxy(worker.port, at_random(3, 0.01)).running() as bad:
-        crewed = PoolConfig(urls=[bad.url], secret=secret)
-        hub = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=30.0), tmp_path / "hub", pool=crewed)
+        pool = PoolConfig(urls=[bad.url], secret=secret)
+        hub = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=30.0), tmp_path / "hub", pool=pool)
         serving = hub.in_thread()
         try:
             islands = run_all(hub)

@@ -140,8 +140,8 @@ def test_a_run_continues_with_another_number_of_workers_and_without_any(tmp_path
     """What they have written is found again, whoever owns it now."""
     islands = [HubIsland(i, ["http://none"], 2, SIZES, INT8) for i in range(2)]
     for number, workers in enumerate((2, 3, 0, 2)):
-        crewed = PoolConfig(workers)
-        server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=20.0), tmp_path / "hub", pool=crewed)
+        pool = PoolConfig(workers)
+        server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=20.0), tmp_path / "hub", pool=pool)
         thread = server.in_thread()
         try:
             fresh = [
