@@ -122,7 +122,6 @@ class HubLink:
         self._pace = pace
         self._ca_file = config.ca_file
         self._epoch = 0
-        self._is_lost = False  # the latest response was not from this run's hub
         self._lock = threading.Lock()
         headers = {RUN: as_header(run_id), ISLAND: str(member.island), INCARNATION: member.incarnation}
         self._token_file = TokenFile(config.token_file)
@@ -239,8 +238,6 @@ class HubLink:
     ) -> httpx.Response:
         url = self._urls[at % len(self._urls)]
         token = self._token_file.token
-        if self._is_lost:  # only a new connection looks up the hub's name again
-            arguments["headers"] = {**arguments.get("headers", {}), "connection": "close"}
         if path.startswith(":"):  # of another process on the hub's machine
             url = f"{urlsplit(url).scheme}://{host_of(url)}"
         elif "://" in path:
@@ -256,20 +253,22 @@ class HubLink:
             response = client.request(method, url + path, **arguments)
         except (httpx.TransportError, httpx.InvalidURL, RuntimeError) as error:
             drop_tracebacks(error)
-            self._leave(at)
+            self._leave(at, client)
             if mistake := distrust(error, url, self._ca_file):
                 if isinstance(mistake, Unanswered):  # a running hub follows `hub renew`
                     raise Unreachable(str(mistake)) from error
                 raise RequestError("untrusted", str(mistake)) from error
             raise Unreachable(f"{route_to(url)}: {str(error) or type(error).__name__}") from error
-        self._check_response(response, at, url, path, token)
+        self._check_response(response, at, client, url, path, token)
         return response
 
-    def _check_response(self, response: httpx.Response, at: int, url: str, path: str, token: str) -> None:
+    def _check_response(
+        self, response: httpx.Response, at: int, client: ClientPool, url: str, path: str, token: str
+    ) -> None:
         """Raise Unreachable or RequestError unless the hub's latest incarnation has accepted a request with ``token``."""
         epoch = response.headers.get(EPOCH, "")
         if not epoch.isdigit():
-            self._leave(at)
+            self._leave(at, client)
             raise Unreachable(f"{url}{path} returned {response.status_code} and is not a hub")
         if response.status_code in (httpx.codes.FORBIDDEN, httpx.codes.TOO_MANY_REQUESTS):
             # The operator may have rotated the token. After several wrong ones, the hub throttles instead of refusing.
@@ -279,17 +278,16 @@ class HubLink:
         # Not the exception itself: in a local variable it would form a reference cycle that holds the chunk.
         refusal = None if response.is_success else self._parse_error(url + path, response)
         if refusal is not None and (refusal.kind == "refused" or _may_be_another_server(refusal)):
-            self._leave(at)
+            self._leave(at, client)
             # The response may be from another run's hub, whose incarnation numbers are not comparable.
             raise refusal.as_error()
         if int(epoch) < self._epoch:
-            self._leave(at)
+            self._leave(at, client)
             raise Unreachable(
                 f"{url} is an earlier incarnation of the hub, number {epoch}, not {self._epoch}"
             )
         with self._lock:
             self._epoch = max(self._epoch, int(epoch))
-            self._is_lost = False
         if refusal is not None:
             raise refusal.as_error()
 
@@ -304,10 +302,10 @@ class HubLink:
             raise Unreachable(f"{url}: {problem.error}")
         return problem
 
-    def _leave(self, at: int) -> None:
+    def _leave(self, at: int, client: ClientPool) -> None:
         """Fail over to the next address, once however many connections failed."""
+        client.reset()  # only a new connection looks up the hub's name again
         with self._lock:
-            self._is_lost = True
             if self._at == at:
                 self._at += 1
 
