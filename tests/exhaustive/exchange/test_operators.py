@@ -66,6 +66,7 @@ DEFAULT_REGRESSIONS = (
     3108,  # a fast island is late for most slots, because a far slower one takes a step between any two
     3207,  # a fork sends a slot again with more tokens, and then loses against the history with its first delta
     3231,  # an island stops when only one fragment has merged its steps of an outage
+    3410,  # a job that has missed a raise of the budget ends after the others have spent the raised one
 )
 
 

@@ -414,8 +414,11 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
             site.is_stranded = True
             return site is not self.undos[-1].site
         elif self._asks_for_more(site):  # the job has missed the edit
-            self.finishers.append(site)
-            self._reopen(self.sites)
+            if any(not self._asks_for_more(each) for each in self.finishers):
+                self.earlier_ends.append(_model_of(site))  # the others have finished the longer run meanwhile
+            else:
+                self.finishers.append(site)
+                self._reopen(self.sites)
             return False
         elif site not in self.outdated and _model_of(site) not in self.earlier_ends:
             is_unmarked_so_far = self.has_unmarked_end or not self.finishers

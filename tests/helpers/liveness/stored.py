@@ -90,7 +90,8 @@ class StoredSite:
         return self.home / "checkpoint"
 
     def island_publisher(self, is_stopping=bool):
-        config = SimpleNamespace(checkpoint=SimpleNamespace(folder="checkpoint"), island=self.island)
+        checkpoint = SimpleNamespace(folder="checkpoint")
+        config = SimpleNamespace(checkpoint=checkpoint, island=self.island, milestones=MilestonesConfig())
         return IslandPublisher(config, self.home, is_stopping)
 
     def run_job(self, *arguments):
