@@ -1,0 +1,183 @@
+"""Two real sites train through three stages, while they join late, roll back, wait in the queue and overtake each other."""
+
+import signal
+import tomllib
+from contextlib import ExitStack, chdir
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+
+from harness.hub_islands import RUN
+from harness.real_run import CONFIG, HandStarted
+from tests.helpers.event_schema import problems
+from tests.helpers.hub_process import HubProcess
+from tests.helpers.lighthouse_process import LighthouseProcess
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.status import run_status
+
+BATCH = 8
+STEP = BATCH * 64  # tokens
+WAIT_S = 300
+FIRST = {"web": 0.75, "code": 0.25, "math": 0.0}
+SECOND = {"at_tokens": 50 * STEP, "weights": {"web": 0.4, "code": 0.6, "math": 0.0}}
+THIRD = {"weights": {"web": 0.0, "code": 0.3, "math": 0.7}, "lr_scale": 0.5, "sync_every": 8}
+MANUAL = {"web": 0.9, "code": 0.1, "math": 0.0}
+
+
+class Sites:
+    """The folders and the jobs of two sites, of which the second joins later."""
+
+    def __init__(self, root: Path, stack: ExitStack, settings: dict[str, Any]) -> None:
+        self.root = root
+        self.stack = stack
+        self.settings = settings
+        self.jobs: dict[int, HandStarted] = {}
+
+    def write(self, site: int) -> Path:
+        file = self.root / f"site{site}" / "run.toml"
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(tomli_w.dumps(self.settings))
+        return file
+
+    def start(self, site: int) -> HandStarted:
+        folder = self.root / f"site{site}"
+        self.jobs[site] = HandStarted(folder, folder / "run.toml", "--island.id", str(site), name=RUN)
+        self.stack.callback(self.jobs[site].stop)
+        return self.jobs[site]
+
+    def reach_walltime(self, site: int) -> None:
+        self.jobs[site].trainers(site)[0].send_signal(signal.SIGUSR1)
+        self.jobs[site].end(WAIT_S)
+        assert self.jobs[site].state(site)["state"] == "resume"
+
+    def command(self, site: int, *words: str) -> None:
+        with chdir(self.root / f"site{site}"):
+            assert dispatch(list(words)) == 0
+
+    def merged(self, site: int) -> int:
+        return max([event["merged"] for event in self.jobs[site].events(site, "budget")[-1:]], default=0)
+
+    def await_tokens(self, site: int, tokens: int) -> None:
+        self.jobs[site].until(lambda: self.merged(site) >= tokens, WAIT_S)
+
+    def await_joint_merges(self) -> None:
+        job = self.jobs[1]
+        seen = len(job.events(1, "round"))
+        job.until(
+            lambda: [e["participants"] for e in job.events(1, "round")[seen:]].count([0, 1]) >= 4, WAIT_S
+        )
+
+    def mixtures(self, site: int) -> list[dict[str, float]]:
+        """Return the weights with which the site's latest job has drawn its batches, from the first on."""
+        events = self.jobs[site].incarnations(site)[-1]
+        return [event["weights"] for event in events if event["event"] == "mixture"]
+
+
+def settings_in(root: Path) -> dict[str, Any]:
+    for name in FIRST:
+        text = root / f"{name}.txt"
+        text.write_text("\n\n".join(f"The {name} had {n} sons. " * 40 for n in range(2500)))
+        prepare([text], "bundled:bpe2048", 64, root / name)
+    settings = tomllib.loads(CONFIG)
+    settings["job"]["name"] = RUN
+    settings["model"] |= {"n_layers": 1, "dim": 32, "n_heads": 2, "n_kv_heads": 2, "ffn_dim": 64}
+    sources = [{"path": str(root / name), "weight": weight} for name, weight in FIRST.items()]
+    settings["data"] = {"assignment": "elastic", "sources": sources}
+    settings["training"] |= {"local_batch_size": BATCH, "steps": 1000, "tokens": 10**8}
+    settings["semi_sync"] |= {"num_islands": 1, "sync_every": 6, "fragments": 2, "overlap": 1}
+    settings["milestones"] = {"interval": 20, "keep": 0}
+    settings["checkpoint"]["interval"] = 20
+    settings["lighthouse"]["heartbeat_timeout_s"] = 15.0
+    settings["debug"]["pace_step_seconds"] = 0.2
+    settings["stages"] = [SECOND]
+    return settings
+
+
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("path", ["hub", "lighthouse"])
+def test_two_sites_finish_three_stages(path, tmp_path, capsys):
+    settings = settings_in(tmp_path)
+    with ExitStack() as stack:
+        if path == "hub":
+            hub = HubProcess(
+                tmp_path, "--milestones.interval=20", "--milestones.keep=0", heartbeat_timeout_s=15.0
+            )
+            stack.callback(hub.kill)
+            hub.start()
+            settings["transport"] = {"kind": "hub", "urls": [hub.url]}
+            settings["semi_sync"]["method"] = "decoupled"
+        else:
+            lighthouse = stack.enter_context(LighthouseProcess(tmp_path, heartbeat_s=15.0))
+            settings["lighthouse"] |= {"address": lighthouse.address, "overtake": True}
+        sites = Sites(tmp_path, stack, settings)
+        sites.write(0)
+        sites.write(1)
+
+        # A late join.
+        sites.start(0)
+        sites.await_tokens(0, SECOND["at_tokens"] + 15 * STEP)
+        sites.start(1)
+        sites.await_joint_merges()
+        assert sites.mixtures(0) == [FIRST, SECOND["weights"]]
+        assert sites.mixtures(1) == [SECOND["weights"]]
+
+        # A rollback to the first stage, after which the second begins again.
+        holder = tmp_path / RUN if path == "hub" else sites.jobs[0].path
+        step = min(int(folder.name.removeprefix("step-")) for folder in holder.rglob("milestones/step-*"))
+        sites.command(0, "rollback", hub.url if path == "hub" else str(holder), f"--step={step}")
+        sites.jobs[0].until(lambda: len(sites.mixtures(0)) == 4, WAIT_S)
+        assert sites.mixtures(0) == [FIRST, SECOND["weights"]] * 2
+        sites.await_tokens(0, 2 * SECOND["at_tokens"])
+        sites.await_joint_merges()
+
+        # The first site trains on alone with amended weights. Then both wait in the queue.
+        sites.reach_walltime(1)
+        sites.command(0, "amend", "run.toml", "--weights", ",".join(map(str, MANUAL.values())))
+        sites.await_tokens(0, sites.merged(0) + 40 * STEP)
+        sites.reach_walltime(0)
+
+        # Only the second site's file gets the third stage. With a Lighthouse, that site is behind, and overtakes.
+        third = THIRD | {"at_tokens": sites.merged(0) + 10 * STEP}
+        settings["stages"].append(third)
+        file = str(sites.write(1))
+        sites.command(
+            1, "amend", *([hub.url, "--stages-from", file] if path == "hub" else [file, "--stages"])
+        )
+        sites.start(1)
+        sites.await_tokens(1, third["at_tokens"] + 15 * STEP)
+        sites.start(0)
+        sites.await_joint_merges()
+        assert sites.mixtures(0) == [THIRD["weights"]]
+        sites.command(1, "amend", file, f"--training.tokens={sites.merged(1) + 60 * STEP}")
+        assert [job.end(WAIT_S) for job in sites.jobs.values()] == [0, 0]
+
+    first, second = sites.jobs.values()
+    assert max(first.digests(0).items()) == max(second.digests(1).items())
+    assert problems(first.events(0)) == problems(second.events(1)) == []
+    assert not [
+        event for event in second.events(1, "error") + first.events(0, "error") if event["kind"] == "amend"
+    ]
+    status = run_status(read_folders(first.path, second.path))
+    assert ("fork" in status["islands"][0]["tokens_lost_by_cause"]) == (path == "lighthouse")
+    assert (status["stage"]["number"], status["next_stage"]) == (3, None)
+    capsys.readouterr()
+    sites.command(0, "status", f"outputs/{RUN}")
+    sites.command(0, "validate", "run.toml")
+    sites.command(0, "data", "audit", str(first.path), str(second.path))
+    said = "".join(capsys.readouterr())
+    print(said)
+    assert f"In stage 3, which began at {third['at_tokens']:,} tokens (code 30%, math 70%" in said
+
+    report = audit_run([first.path, second.path])
+    assert report.problems == [] and {(row.epoch, row.repeated) for row in report.epochs} == {(0, 0)}
+    assert [each.at_tokens for each in report.mixtures] == [0, SECOND["at_tokens"], 0, third["at_tokens"]]
+    planned = [FIRST, SECOND["weights"], MANUAL, THIRD["weights"]]
+    for mixture, weights in zip(report.mixtures, planned, strict=True):
+        total = sum(mixture.consumed.values())
+        shares = {name: mixture.consumed.get(name, 0) / total for name in weights}
+        assert shares == pytest.approx(weights, abs=0.02)
