@@ -304,5 +304,7 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
         "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
         **{name: as_data(getattr(config, name)) for name in sections},
     }
+    if config.stages:  # `validate` tells an edit from a file that `amend --stages` has outdated
+        settings["stages"] = list(map(as_data, config.stages))
     drop_unwritable(settings, config)
     return settings

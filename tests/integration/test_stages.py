@@ -24,7 +24,7 @@ BATCH = 8
 STEP = BATCH * 64  # tokens
 WAIT_S = 300
 FIRST = {"web": 0.75, "code": 0.25, "math": 0.0}
-SECOND = {"at_tokens": 50 * STEP, "weights": {"web": 0.4, "code": 0.6, "math": 0.0}}
+SECOND = {"at_tokens": 80 * STEP, "weights": {"web": 0.4, "code": 0.6, "math": 0.0}}
 THIRD = {"weights": {"web": 0.0, "code": 0.3, "math": 0.7}, "lr_scale": 0.5, "sync_every": 8}
 MANUAL = {"web": 0.9, "code": 0.1, "math": 0.0}
 
@@ -93,7 +93,7 @@ def settings_in(root: Path) -> dict[str, Any]:
     settings["milestones"] = {"interval": 20, "keep": 0}
     settings["checkpoint"]["interval"] = 20
     settings["lighthouse"]["heartbeat_timeout_s"] = 15.0
-    settings["debug"]["pace_step_seconds"] = 0.2
+    settings["debug"]["pace_step_seconds"] = 0.15
     settings["stages"] = [SECOND]
     return settings
 
@@ -138,7 +138,7 @@ def test_two_sites_finish_three_stages(path, tmp_path, capsys):
         # The first site trains on alone with amended weights. Then both wait in the queue.
         sites.reach_walltime(1)
         sites.command(0, "amend", "run.toml", "--weights", ",".join(map(str, MANUAL.values())))
-        sites.await_tokens(0, sites.merged(0) + 40 * STEP)
+        sites.await_tokens(0, sites.merged(0) + 80 * STEP)
         sites.reach_walltime(0)
 
         # Only the second site's file gets the third stage. With a Lighthouse, that site is behind, and overtakes.
@@ -153,11 +153,12 @@ def test_two_sites_finish_three_stages(path, tmp_path, capsys):
         sites.start(0)
         sites.await_joint_merges()
         assert sites.mixtures(0) == [THIRD["weights"]]
+        sites.command(0, "validate", "run.toml")  # its older file is no mistake
         sites.command(1, "amend", file, f"--training.tokens={sites.merged(1) + 60 * STEP}")
         assert [job.end(WAIT_S) for job in sites.jobs.values()] == [0, 0]
 
     first, second = sites.jobs.values()
-    assert max(first.digests(0).items()) == max(second.digests(1).items())
+    assert first.events(0, "round")[-1]["digest"] == second.events(1, "round")[-1]["digest"]
     assert problems(first.events(0)) == problems(second.events(1)) == []
     assert not [
         event for event in second.events(1, "error") + first.events(0, "error") if event["kind"] == "amend"
@@ -167,10 +168,8 @@ def test_two_sites_finish_three_stages(path, tmp_path, capsys):
     assert (status["stage"]["number"], status["next_stage"]) == (3, None)
     capsys.readouterr()
     sites.command(0, "status", f"outputs/{RUN}")
-    sites.command(0, "validate", "run.toml")
     sites.command(0, "data", "audit", str(first.path), str(second.path))
     said = "".join(capsys.readouterr())
-    print(said)
     assert f"In stage 3, which began at {third['at_tokens']:,} tokens (code 30%, math 70%" in said
 
     report = audit_run([first.path, second.path])
