@@ -17,6 +17,7 @@ from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.observe.summary.folder import load_hub_state
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.outer.history.rollback import State, rollbacks_of
+from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.folder import SCORES, MilestonesPaths
 from torchtitan_diloco.store.milestones import Milestone
 from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state
@@ -70,13 +71,16 @@ def read_scores(folder: Path) -> Scores:
                 raise ValueError(f"there are more than {MOST_SCORES:,} scores")
         except OSError as error:
             raise ValueError(f"{file}: {error.strerror}") from error
-        except (ValueError, RecursionError) as error:
+        except ValueError as error:
             raise ValueError(f"{file}: {error}; {FORM}") from error
     return found
 
 
 def _parse(text: bytes) -> Scores:
-    content = json.loads(text, parse_int=float)  # unlike msgspec, it reads the NaN that Python writes
+    try:
+        content = json.loads(text, parse_int=float)  # unlike msgspec, it reads the NaN that Python writes
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"it is not JSON: {error}") from error
     if not isinstance(content, dict):
         raise ValueError("it holds no JSON object")
     is_harness = isinstance(content.get("results"), dict)
@@ -145,7 +149,9 @@ class ScoreKeeper:
             hub = load_hub_state(self._home, time.time())
             return not_rolled_back(scored, hub.rollbacks if hub else {})
         if (newest := newest_state(self._checkpoints)) is None:
-            return scored
+            # Without a shared anchor, checkpoint.load_step is the only way back.
+            steps = [marker.step for _, marker in complete_checkpoints(self._checkpoints)[:1]]
+            return [one for one in scored if one.state or one.step <= min(steps, default=one.step)]
         known = KnownHistory.of(self._home, newest)
         rollbacks = {each.generation: each.step for each in rollbacks_of(newest)}
 

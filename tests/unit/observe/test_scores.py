@@ -19,7 +19,7 @@ from torchtitan_diloco.hub import reports
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.observe import milestone_command
 from torchtitan_diloco.observe.milestone_command import HubPublisher, IslandPublisher, following
-from torchtitan_diloco.observe.milestone_scores import MOST_BYTES, read_scores
+from torchtitan_diloco.observe.milestone_scores import MOST_BYTES, ScoreKeeper, read_scores
 from torchtitan_diloco.observe.score_curves import NO_CURVES, ScoreCurves
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
@@ -27,6 +27,7 @@ from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.history import lineage
 from torchtitan_diloco.outer.history.rollback import rolled_back
+from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.milestones import MilestoneWriter, command_failure_in, list_milestones
 from torchtitan_diloco.store.rollbacks import discard_lost, milestone_snapshots, record_loss, write_request
 from torchtitan_diloco.store.scores import Scored, load_scores, one_history, save_scores
@@ -119,6 +120,15 @@ def test_a_rollback_hides_them_while_the_island_is_queued(island):
     assert island.shown() == [10, 20]
 
 
+def test_a_method_without_an_anchor_loses_those_after_its_newest_checkpoint(tmp_path):
+    save_scores(tmp_path, [Scored(step, None, {"acc": 0.5}) for step in (10, 20)])
+    for number, step in enumerate((20, 15), 1):
+        (folder := tmp_path / "checkpoint" / f"step-{step}").mkdir(parents=True)
+        write_marker(folder, CommitMarker(step=step, number=number, files={}, states=("model",)))
+    ScoreKeeper(tmp_path, tmp_path / "checkpoint", NO_CURVES).follow()
+    assert [one.step for one in load_scores(tmp_path)] == [10]
+
+
 def test_a_hub_serves_the_scores_that_arrive_while_no_island_runs(hub, tmp_path, monkeypatch):
     monkeypatch.setattr(reports, "SAVE_S", 0.02)
     with running_hub(tmp_path) as server:
@@ -167,7 +177,7 @@ def test_the_results_of_lm_eval_are_found_under_its_own_names(tmp_path):
 @pytest.mark.parametrize(
     "text, cause",
     [
-        ("", "Expecting value"),
+        ("", "is not JSON"),
         ("[0.5]", "no JSON object"),
         ('{"a": "0.5"}', "'a' is not a number"),
         ('{"a": true}', "'a' is not a number"),
