@@ -32,11 +32,9 @@ from torchtitan_diloco.net.protocol import PROTOCOL
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
 from torchtitan_diloco.observe.summary.folder import (
     Received,
-    apply_rollbacks,
     load_hub_state,
     load_reports,
-    mark_retired,
-    mark_unmerged,
+    reconcile,
     save_hub_state,
     save_report,
 )
@@ -146,9 +144,7 @@ class Reports:
         for island, watch in run.hub_state.watches.items():
             if (known := run.islands.get(island)) and known.unmerged_s is not None:
                 known.unmerged_s = watch.unmerged_s
-        apply_rollbacks(run)
-        mark_retired(run)
-        mark_unmerged(run)
+        reconcile(run)
         return run
 
     def _state(self) -> HubState:

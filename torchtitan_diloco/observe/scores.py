@@ -2,7 +2,7 @@
 
 import math
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -18,6 +18,12 @@ def _combined(parts: Collection[Score]) -> Score:
     """Return the mean over all tokens of ``parts``."""
     tokens = sum(part.tokens for part in parts)
     return Score(sum(part.loss * part.tokens for part in parts) / tokens, tokens)
+
+
+def mean_loss(losses: Sequence[float | None]) -> float | None:
+    """Return the mean. None stands for a loss that is not finite."""
+    finite = [loss for loss in losses if loss is not None]
+    return fmean(finite) if len(finite) == len(losses) else None
 
 
 def mixture_loss(losses: Mapping[str, float], weights: Mapping[str, float]) -> float | None:

@@ -99,9 +99,7 @@ class RunFolder:
         run.expect()
         self._add_configuration(run)
         self._add_corrections(run)
-        apply_rollbacks(run, requested_rollbacks(self._path))
-        mark_retired(run)
-        mark_unmerged(run)
+        reconcile(run, requested_rollbacks(self._path))
         if not run.islands:
             raise NotARun(f"{self._path} has no {ANY_ISLAND.events}; {self._remedy()}")
         return run
@@ -186,9 +184,7 @@ def combine(views: Sequence[Run]) -> Run:
     run.lighthouse_alert = max((view.lighthouse_alert for view in views), default="")
     run.scores = one_history(one for view in views for one in view.scores)
     run.expect()
-    apply_rollbacks(run)
-    mark_retired(run)
-    mark_unmerged(run)
+    reconcile(run)
     return run
 
 
@@ -220,18 +216,15 @@ class Received(msgspec.Struct):
 
 def save_report(hub_folder: Path, island: int, received: Received) -> None:
     """Raises OSError."""
-    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
-    write_whole(HubPaths(hub_folder).island_report(island), [msgspec.json.encode(received)])
+    _save(HubPaths(hub_folder).island_report(island), received)
 
 
 def load_reports(hub_folder: Path) -> dict[int, Received]:
     """Return the readable reports by island."""
     found = {}
     for island, path in HubPaths(hub_folder).island_reports().items():
-        try:
-            found[island] = msgspec.json.decode(path.read_bytes(), type=Received)
-        except (OSError, ValueError) as error:
-            logger.warning("ignoring %s: %s", path, error)
+        if received := _load(path, Received):
+            found[island] = received
     for summary in (received.report.summary for received in found.values()):
         if summary.absent_publisher is None:
             summary.absent_publisher = migrations.absent_publisher(summary.alerts.values())
@@ -240,8 +233,7 @@ def load_reports(hub_folder: Path) -> dict[int, Received]:
 
 def save_hub_report(hub_folder: Path, report: HubReport) -> None:
     """Raises OSError."""
-    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
-    write_whole(HubPaths(hub_folder).own_report, [msgspec.json.encode(report)])
+    _save(HubPaths(hub_folder).own_report, report)
 
 
 def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | None:
@@ -254,14 +246,18 @@ def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | N
 
 def save_hub_state(hub_folder: Path, state: HubState) -> None:
     """Raises OSError."""
-    HubPaths(hub_folder).reports.mkdir(exist_ok=True)
-    write_whole(HubPaths(hub_folder).run_report, [msgspec.json.encode(state)])
+    _save(HubPaths(hub_folder).run_report, state)
 
 
 def load_hub_state(hub_folder: Path, now: float) -> HubState | None:
     """Return the state as of ``now`` if there is a readable one."""
     state = _load(HubPaths(hub_folder).run_report, HubState)
     return state and replace(state, age_s=max(0.0, now - state.at))
+
+
+def _save(path: Path, content: msgspec.Struct) -> None:
+    path.parent.mkdir(exist_ok=True)
+    write_whole(path, [msgspec.json.encode(content)])
 
 
 def _load(path: Path, kind: type[T]) -> T | None:
@@ -274,12 +270,9 @@ def _load(path: Path, kind: type[T]) -> T | None:
         return None
 
 
-def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
-    """Apply the rollbacks that are ``known``, or that the hub or an island has followed, to all reports and scores."""
-    steps = {rollback.generation: rollback.step for rollback in known}
-    steps |= run.hub_state.rollbacks if run.hub_state else {}
-    for summary in run.summaries().values():
-        steps |= summary.rollbacks
+def reconcile(run: Run, requested: Iterable[Rollback] = ()) -> None:
+    """Correct the reports and the scores by the rollbacks, and mark the islands that the hub finds retired or unmerged."""
+    steps = {rollback.generation: rollback.step for rollback in requested} | run.rollbacks()
     run.scores = not_rolled_back(run.scores, steps)
     for island, summary in run.summaries().items():
         followed = max(summary.rollbacks, default=0)
@@ -287,16 +280,8 @@ def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
             after = rolled_back(island, summary, min(missed.values()))
             after.rollbacks = summary.rollbacks | missed
             run.islands[island] = replace(run.islands[island], summary=after)
-
-
-def mark_retired(run: Run) -> None:
-    """Correct the reports of the islands that the hub has retired."""
     for island in run.islands.keys() & (run.hub_state.retired if run.hub_state else ()):
         run.islands[island] = replace(run.islands[island], retired=True)
-
-
-def mark_unmerged(run: Run) -> None:
-    """Correct the reports of the islands that the hub finds unmerged."""
     for island, report in run.islands.items():
         if (watch := run.watch_of(island)) and watch.is_unmerged:
             run.islands[island] = replace(report, unmerged_s=watch.unmerged_s)

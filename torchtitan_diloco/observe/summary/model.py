@@ -386,6 +386,9 @@ class Summary(Struct):
         """Return the shares that weigh the held-out loss, in the order of the sources' names."""
         return tuple(self.mixture.get(name, 0.0) for name in sorted(self.held_out_sources))
 
+    def name(self, island: int) -> str:
+        return f"island {island} ({self.site})" if self.site else f"island {island}"
+
     def is_validated(self) -> bool:
         """Whether the island has validated since its latest step."""
         return (last := self.held_out.last()) is not None and last.step >= self.totals.step
@@ -514,6 +517,11 @@ class Run(Struct):
     def summaries(self) -> dict[int, Summary]:
         """Return the summaries of the islands that have events."""
         return {i: report.summary for i, report in self.islands.items() if report.summary.origin is not None}
+
+    def rollbacks(self) -> dict[int, int]:
+        """Return the run's step after each rollback that an island or the hub has followed, by generation."""
+        followed = {key: step for one in self.summaries().values() for key, step in one.rollbacks.items()}
+        return followed | (self.hub_state.rollbacks if self.hub_state else {})
 
     def current_hub_state(self) -> HubState | None:
         """Return the hub's state, unless it has none or is a stored copy that is older than an island's latest event."""

@@ -261,11 +261,7 @@ def _unmerged_or_gone(run: Run) -> Iterator[Alert]:
                 step = report.summary.totals.step
                 found["site_gone"] = f"died at step {step:,}, and did not return before the run ended"
         for kind, text in found.items():
-            yield Alert(kind, f"{_name(island, report.summary)} {text}", island)
-
-
-def _name(island: int, summary: Summary) -> str:
-    return f"island {island} ({summary.site})" if summary.site else f"island {island}"
+            yield Alert(kind, f"{report.summary.name(island)} {text}", island)
 
 
 def _failed_islands(run: Run) -> Iterator[Alert]:

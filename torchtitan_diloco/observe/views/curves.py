@@ -3,12 +3,13 @@
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
-from statistics import fmean, median, median_low
+from statistics import median, median_low
 from typing import NamedTuple
 
 import numpy as np
 
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.observe.scores import mean_loss
 from torchtitan_diloco.observe.summary.model import Run, Sample, Summary
 from torchtitan_diloco.observe.views.tables import loss
 
@@ -185,9 +186,9 @@ class Progress:
         summary = self.summaries[newest]
         since = logged_at[newest] - 2 * max(summary.usual_interval_s(), summary.interval_s)
         is_standalone = method_traits(self.run.method).standalone
-        losses = [self.summaries[i].loss for i, t in logged_at.items() if t >= since or is_standalone]
-        finite = [loss for loss in losses if loss is not None]
-        return fmean(finite) if finite == losses else None
+        return mean_loss(
+            [self.summaries[i].loss for i, t in logged_at.items() if t >= since or is_standalone]
+        )
 
     def _training(self) -> list[Span]:
         """Average the losses of all islands over consecutive intervals."""
@@ -211,9 +212,9 @@ class Progress:
         points = []
         for group in groups.values():
             times = [self.starts[island] + sample.t for island, sample in group.items()]
-            losses = [sample.value for sample in group.values() if sample.value is not None]
-            known_at = min(times) if len(set(losses)) == 1 else max(times)
-            points.append((known_at, fmean(losses) if len(losses) == len(group) else None))
+            losses = [sample.value for sample in group.values()]
+            known_at = min(times) if len(set(losses) - {None}) == 1 else max(times)
+            points.append((known_at, mean_loss(losses)))
         located = zip(self._locate(points, list(groups.values())), (step for step, _ in groups), strict=True)
         return sorted(located, key=lambda each: each[0].wall_s)
 

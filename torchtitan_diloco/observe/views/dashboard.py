@@ -92,9 +92,7 @@ class RunCharts:
             i: (last[i] if states[i] in (*ACTIVE, "done") else end) - self._starts[i] for i in last
         }
         self._timelines = {i: timeline_of(report, self._lengths[i]) for i, report in reports.items()}
-        self._names = {
-            i: f"island {i} ({one.site})" if one.site else f"island {i}" for i, one in self._summaries.items()
-        }
+        self._names = {i: one.name(i) for i, one in self._summaries.items()}
         self._end = end
         self._unit, self._time_axis = time_axis("time since start", end, rangemode="tozero")
         # Plotly would pad the axis by half the distance between two bars of a rare state.

@@ -12,6 +12,7 @@ from statistics import fmean, median
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.observe.scores import mean_loss
 from torchtitan_diloco.observe.summary.model import LATEST, IslandReport, Run, Sample, Summary
 from torchtitan_diloco.observe.views.states import current, is_finished
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, printable
@@ -204,9 +205,7 @@ def held_out_source_table(runs: Sequence[Run]) -> Table:
                     found[name][last.step].append(value)
         for name, by_step in found.items():
             step, values = max(by_step.items())
-            finite = [value for value in values if value is not None]
-            mean = fmean(finite) if finite == values else None
-            rows.append({"run": run.name, "source": name, "step": step, "held_out_loss": mean})
+            rows.append({"run": run.name, "source": name, "step": step, "held_out_loss": mean_loss(values)})
     columns = [Column("run", "run"), Column("source", "source"), Column("step", "step", count), _LOSS_COLUMN]
     return Table("Held-out loss by source", columns, rows)
 

@@ -105,10 +105,7 @@ def run_status(run: Run) -> dict[str, Any]:
         | {"rejected_deltas": _rejected_deltas(run, i)}
         for i, report in run.islands.items()
     ]
-    rollbacks = {
-        generation: step for one in run.summaries().values() for generation, step in one.rollbacks.items()
-    }
-    rollbacks |= run.hub_state.rollbacks if run.hub_state else {}
+    rollbacks = run.rollbacks()
     status = {
         "run": run.name,
         "method": run.method or None,
@@ -369,7 +366,6 @@ def island_notes(status: Row) -> list[str]:
 def _as_shown(row: Row, is_gone: bool) -> Row:
     return {
         **row,
-        "detail": detail(row),
         # An island that waits for its next job is not down, even if the last one was killed at its walltime.
         "state": "stopped" if row.get("job_ended") and not is_gone else row["state"],
         # An island that is done has cancelled the rest of its chain.
