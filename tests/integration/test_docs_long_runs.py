@@ -23,7 +23,8 @@ pytestmark = pytest.mark.timeout(1800)
 @pytest.fixture(scope="module")
 def long_runs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("long_runs")
-    page = blocks("guides/long-runs.md")
+    # test_lm_eval.py runs the task of lm-evaluation-harness, which is an optional dependency.
+    page = [each for each in blocks("guides/long-runs.md") if "mkdir tasks" not in each[1]]
     # After the spike, the guide sends its reader to the page about rollbacks.
     (after_spike,) = (index + 1 for index, (_, block) in enumerate(page) if "--optimizer.lr 3" in block)
     return folder, follow([*page[:after_spike], *blocks("guides/rollbacks.md"), *page[after_spike:]], folder)

@@ -13,15 +13,51 @@ import torch
 
 from harness.real_run import REPO
 from tests.helpers import held_out_run, tiny
+from tests.helpers.doc_pages import blocks
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 
 PROMPT = "And the king had 7 sons in the"
 
+pytestmark = [
+    pytest.mark.skipif(not find_spec("lm_eval"), reason='needs pip install ".[eval]"'),
+    pytest.mark.timeout(900),
+]
 
-@pytest.mark.skipif(not find_spec("lm_eval"), reason='needs pip install ".[eval]"')
-@pytest.mark.timeout(600)
-def test_an_export_answers_a_local_task_and_ends_its_text(tmp_path: Path, monkeypatch) -> None:
+
+def long_runs_block(part: str) -> str:
+    (block,) = (text for _, text in blocks("guides/long-runs.md") if part in text)
+    return block
+
+
+def run_offline(commands: str, folder: Path) -> None:
+    """Write the guide's task, and run the commands."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    offline = os.environ | {"PATH": path, "HF_HOME": str(folder / "cache"), "HF_HUB_OFFLINE": "1"}
+    subprocess.run(
+        ["bash", "-ec", long_runs_block("mkdir tasks") + commands], cwd=folder, env=offline, check=True
+    )
+
+
+@pytest.mark.parametrize("transport", ["hub", "gloo"])
+def test_the_scores_of_each_milestone_reach_the_status(tmp_path: Path, transport: str) -> None:
+    settings = re.sub(r"(?m)^milestones = .*\n", "", long_runs_block("# long.toml"))
+    (tmp_path / "long.toml").write_text(settings + long_runs_block('"lm_eval"'))
+    run_offline(
+        f"torchtitan-diloco run long.toml --training.steps 80 --transport.kind {transport} "
+        "--metrics.enable_tensorboard true\n"
+        "torchtitan-diloco status outputs/long --check --json > status.json",
+        tmp_path,
+    )
+    status = json.loads((tmp_path / "status.json").read_text())
+    first, last = status["scores"]
+    assert (first["step"], last["step"]) == (40, 80)
+    assert first["tokens"] < last["tokens"] == status["tokens_merged"]
+    assert last["scores"] in ({"verses/acc": 0.0}, {"verses/acc": 1.0})
+    assert len(list(tmp_path.glob("outputs/long/*/tb/scores/events.*"))) == 1
+
+
+def test_an_export_answers_a_local_task_and_ends_its_text(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     (tmp_path / "outputs").mkdir()
@@ -33,9 +69,7 @@ def test_an_export_answers_a_local_task_and_ends_its_text(tmp_path: Path, monkey
         )
     page = (REPO / "docs/guides/evaluation.md").read_text()
     (commands,) = re.findall(r"## Downstream benchmarks.*?```bash\n(.*?)```", page, re.DOTALL)
-    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-    offline = os.environ | {"HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "1"}
-    subprocess.run(["bash", "-ec", commands], cwd=tmp_path, env=offline, check=True)
+    run_offline(commands, tmp_path)
 
     (samples,) = (tmp_path / "scores").rglob("samples_verses_*.jsonl")
     sample, model = (
