@@ -1,13 +1,14 @@
-"""Queued time, crashes, rollbacks and hub outages on the dashboard's timeline."""
+"""Queued time, crashes, rollbacks, stages and hub outages on the dashboard's timeline."""
 
 import pytest
 
-from harness.event_logs import EPOCH, EventLog
+from harness.event_logs import EPOCH, TOKENS, EventLog
 from tests.helpers.hub_requests import Clock, a_hub
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.summary.model import HubState
-from torchtitan_diloco.observe.views.dashboard import RunCharts
+from torchtitan_diloco.observe.views.comparison import Comparison
+from torchtitan_diloco.observe.views.dashboard import RunCharts, dashboard
 from torchtitan_diloco.observe.views.status import timeline_of
 
 END = EPOCH + 1000
@@ -74,3 +75,27 @@ def test_a_killed_a_stopped_and_a_frozen_hub_are_marked_whatever_its_clock(tmp_p
     run.hub_state = HubState(110)
     seconds = {10: 5, 15: 7, 22: 7, 50: 30, 80: 30}
     assert marked(run, "hub outage") == {x: f"hub outage of {s} s" for x, s in seconds.items()}
+
+
+def stage_marks(page):
+    charts = (panel for panel in page["panels"] if "layout" in panel)
+    return {
+        chart["title"]: [(shape["label"]["text"], shape["x0"]) for shape in chart["layout"].get("shapes", ())]
+        for chart in charts
+    }
+
+
+def test_the_charts_mark_a_stage_where_it_began_until_a_rollback(tmp_path):
+    second = {"number": 2, "at_tokens": 900, "weights": {"web": 1.0}, "step": 10}
+    stages = [second, second | {"number": 3, "step": None}]
+    log = EventLog().start().join().train(10).event("stages", stages=stages).train(20)
+    log.write(tmp_path)
+    EventLog(1, t=EPOCH + 20).start().join(20).event("stages", stages=stages).train(5).write(tmp_path)
+    run = read(tmp_path, log.t)
+    live = stage_marks(dashboard(run))
+    report = stage_marks(Comparison([run]).page())
+    assert live["Timeline"] == live["Bandwidth"] == report["Training loss by wall time"] == [("stage 2", 12)]
+    assert live["Training loss"] == report["Training loss by tokens"] == [("stage 2", 10 * TOKENS)]
+    log.step = 5
+    log.event("rewind", generation=1, to=5).write(tmp_path)
+    assert not any(stage_marks(dashboard(read(tmp_path, log.t))).values())

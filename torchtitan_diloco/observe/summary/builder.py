@@ -26,7 +26,6 @@ from torchtitan_diloco.observe.summary.model import (
     Totals,
 )
 from torchtitan_diloco.observe.summary.timing import DelayMeter, NodeMeter, StallMeter
-from torchtitan_diloco.observe.token_counts import TokenCounts
 from torchtitan_diloco.outer.history.amendments import SYNC_EVERY
 from torchtitan_diloco.store.events import ALL_REJECTED, MILESTONE_COMMAND, NOT_JOINED, describe_wait
 
@@ -37,6 +36,16 @@ FROZEN_S, FROZEN_INTERVALS = 10.0, 10
 REORDER_S = 1.0
 """Threads may write events slightly out of order. A larger step back in time is a change of clock."""
 HANDLERS = {kind: f"_{kind.__name__.lower()}" for kind in get_args(records.Known)}
+UNTIMED = {
+    records.Job,
+    records.Account,
+    records.Budget,
+    records.Stages,
+    records.Skip,
+    records.Mixture,
+    records.Guard,
+}
+"""The events that do not move the island's clock. One from within a step would hide a gap between steps."""
 SURVIVABLE = ("fork", "checkpoint", "amend")
 
 
@@ -79,37 +88,13 @@ class SummaryBuilder(Struct):
                 self._inner(steps)
                 self._nodes.add(steps[-1], self.summary)
                 continue
-            if kind is records.Job:  # it says nothing about the island's state
-                for event in group:
-                    self._nodes.add(event, self.summary)
-                continue
-            if kind is records.Account:  # written within a step, so its time would hide a gap between steps
-                for event in group:
-                    self._count_tokens(event.counts)
-                continue
-            if kind is records.Budget:  # likewise
-                latest = list(group)[-1]
-                self.summary.budget = latest.tokens, latest.merged
-                self.summary.configured_budget = latest.configured
-                continue
-            if kind is records.Stages:  # likewise
-                self.summary.stages = list(group)[-1].stages
-                continue
-            if kind is records.Skip:  # likewise
-                self.summary.skipped_steps += sum(event.count for event in group)
-                continue
-            if kind is records.Mixture:  # likewise
-                for event in group:
-                    self._mix(event)
-                continue
-            if kind is records.Guard:  # likewise
-                self.summary.guard_state = list(group)[-1].state[:TEXT_LIMIT]
-                self.summary.latest_losses = []
-                continue
             handle = getattr(self, HANDLERS[kind])
             for event in group:
-                handle(event, self._advance(event))
-                self._nodes.add(event, self.summary)
+                if kind in UNTIMED:
+                    handle(event)
+                else:
+                    handle(event, self._advance(event))
+                    self._nodes.add(event, self.summary)
         self._delay.update(self.summary)
         self._nodes.update(self.summary)
         self.summary.lasting_stall = self._stalls.finding
@@ -128,7 +113,22 @@ class SummaryBuilder(Struct):
 
     # ---- training --------------------------------------------------------------------------------------------------
 
-    def _count_tokens(self, counts: TokenCounts) -> None:
+    def _job(self, event: records.Job) -> None:
+        self._nodes.add(event, self.summary)
+
+    def _budget(self, event: records.Budget) -> None:
+        self.summary.budget = event.tokens, event.merged
+        self.summary.configured_budget = event.configured
+
+    def _skip(self, event: records.Skip) -> None:
+        self.summary.skipped_steps += event.count
+
+    def _guard(self, event: records.Guard) -> None:
+        self.summary.guard_state = event.state[:TEXT_LIMIT]
+        self.summary.latest_losses = []
+
+    def _account(self, event: records.Account) -> None:
+        counts = event.counts
         earlier = self.summary.earlier_accounts
         if counts.steps >= (earlier[-1].steps if earlier else 0) + LOSS_WINDOW:
             earlier[:] = [*earlier[-1:], replace(counts, sent=[])]
@@ -268,7 +268,7 @@ class SummaryBuilder(Struct):
         summary.validated_on = data
         summary.mixed_losses.pop(event.step, None)
 
-    def _mix(self, event: records.Mixture) -> None:
+    def _mixture(self, event: records.Mixture) -> None:
         """Begin a new comparison of losses if the shares change, from the latest validation under the new shares."""
         summary = self.summary
         total = sum(event.weights.values()) or 1.0
@@ -281,6 +281,14 @@ class SummaryBuilder(Struct):
         loss = self._mixed_loss()
         summary.mixed_losses = {latest.step: loss for latest in summary.latest_held_out[-1:] if loss}
         summary.validated_since = min(summary.mixed_losses, default=summary.mixed_since)
+
+    def _stages(self, event: records.Stages) -> None:
+        summary = self.summary
+        known = summary.stage_times
+        summary.stages = event.stages
+        summary.stage_times = {
+            one.number: known.get(one.number, summary.totals.t) for one in summary.begun_stages
+        }
 
     def _mixed_loss(self) -> float | None:
         """Return the latest validation's loss under the current shares; None without finite losses by source."""
@@ -499,7 +507,8 @@ class SummaryBuilder(Struct):
             losses = point.losses - before.losses
             summary.loss = (point.loss_sum - before.loss_sum) / losses if losses > 0 else None
             summary.budget, self._lost_count = None, True  # until the island reports its merged tokens again
-        summary.stages = [stage for stage in summary.begun_stages if (stage.step or 0) <= step]
+        begun = [stage for stage in summary.begun_stages if (stage.step or 0) <= step]
+        self._stages(records.Stages(t=summary.totals.t, stages=begun))
         if (summary.checkpoint_step or 0) > step:
             summary.checkpoint_t = summary.checkpoint_step = None
         summary.merges, summary.contributed, summary.contributions, summary.digest = [], None, {}, None

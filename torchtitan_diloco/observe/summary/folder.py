@@ -369,6 +369,7 @@ def _continued(past: Summary, now: Summary) -> Summary:
         landmarks=past.landmarks | {slot: t + offset_s for slot, t in now.landmarks.items()},
         rollbacks=past.rollbacks | now.rollbacks,
         rollback_times={key: t + offset_s for key, t in now.rollback_times.items()} | past.rollback_times,
+        stage_times={key: past.stage_times.get(key, t + offset_s) for key, t in now.stage_times.items()},
         deadline=later(now.deadline),
         checkpoint_t=later(now.checkpoint_t),
         merge_t=later(now.merge_t),

@@ -260,6 +260,7 @@ class Summary(Struct):
         run_steps, last_step: The run's ``training.steps``, and the island's own step at that end. None with a token
             budget, and before 0.6.0.
         rollback_times: When the island followed each of the ``rollbacks``.
+        stage_times: When it first knew that each of the ``begun_stages`` had begun, by number.
         log_origin: The ``origin`` of the island's current log, if the summary also covers logs that the island has lost.
         unconfirmed_tokens: The tokens that were pending in those logs. They count as lost, but a hub may have merged them.
         nodes: Those of its latest Slurm job; 0 outside Slurm, and before 0.8.0.
@@ -352,6 +353,7 @@ class Summary(Struct):
     is_chain_stopped: bool = False
     peaks: list[tuple[float, int]] = []
     stages: list[Stage] = []
+    stage_times: dict[int, float] = {}
 
     @property
     def begun_stages(self) -> list[Stage]:

@@ -16,6 +16,7 @@ from torchtitan_diloco.observe.views.page import (
     chart,
     line_trace,
     page_content,
+    stage_marks,
     stems,
     table_panel,
     table_panels,
@@ -215,6 +216,7 @@ class Comparison:
             ("bytes", "bytes_sent", 1, axis("sent by all islands", tickformat="~s", ticksuffix="B", **scale)),
         ):
             lines = []
+            stages = []
             for index, one in enumerate(self._runs):
                 xs = [getattr(point, key) / divisor for point in one.curves[metric]]
                 lines.append(
@@ -222,9 +224,10 @@ class Comparison:
                 )
                 if metric == "training":
                     lines.append(_spikes(one, index, xs))
-            yield chart(
-                f"{metric.capitalize()} loss by {name}", lines, xaxis=x, yaxis=axis("loss"), height=300
-            )
+                places = {number: getattr(point, key) / divisor for number, point in one.stages().items()}
+                stages += stage_marks(places, index)
+            title = f"{metric.capitalize()} loss by {name}"
+            yield chart(title, lines, xaxis=x, yaxis=axis("loss"), shapes=stages, height=300)
 
 
 def _loss_by(xs: Sequence[float], points: Sequence[Point], texts: Sequence[str]) -> Iterator[Mark]:

@@ -1,5 +1,6 @@
 """Loss curves of a whole run, against the tokens, time and traffic of all its islands."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
@@ -58,6 +59,15 @@ def hub_zero(run: Run, starts: Mapping[int, float]) -> float:
         (starts[i] + one.totals.t + run.islands[i].quiet_s for i, one in summaries.items()), default=0.0
     )
     return run.hub_state.at + run.hub_state.age_s - now
+
+
+def stage_times(summaries: Mapping[int, Summary], starts: Mapping[int, float]) -> dict[int, float]:
+    """Return when each stage began, by number, given the ``start_times``. An island that was queued learns of it later."""
+    found: dict[int, float] = {}
+    for island, summary in summaries.items():
+        for number, t in summary.stage_times.items():
+            found[number] = min(starts[island] + t, found.get(number, math.inf))
+    return found
 
 
 class Peak(NamedTuple):
@@ -172,6 +182,11 @@ class Progress:
             "held-out": [describe_held_out(step, point.loss) for point, step in held_out],
             "training": [span.describe() + f"<br>on island {span.peak.island}" for span in self.spans],
         }
+
+    def stages(self) -> dict[int, Point]:
+        """Return where each stage began, by number."""
+        times = stage_times(self.summaries, self.starts)
+        return dict(zip(times, self._locate([(t, None) for t in times.values()]), strict=True))
 
     def latest_training_loss(self) -> float | None:
         """Average the last logged losses of the islands that trained last. Return None if any is not finite."""

@@ -10,7 +10,14 @@ import numpy as np
 from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Series, Summary, Totals
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.completion import node_table
-from torchtitan_diloco.observe.views.curves import describe_held_out, hub_zero, spans_of, spikes, start_times
+from torchtitan_diloco.observe.views.curves import (
+    describe_held_out,
+    hub_zero,
+    spans_of,
+    spikes,
+    stage_times,
+    start_times,
+)
 from torchtitan_diloco.observe.views.page import (
     BREAK,
     Json,
@@ -20,6 +27,7 @@ from torchtitan_diloco.observe.views.page import (
     label,
     line_trace,
     page_content,
+    stage_marks,
     stems,
     table_panel,
     table_panels,
@@ -94,9 +102,16 @@ class RunCharts:
         self._timelines = {i: timeline_of(report, self._lengths[i]) for i, report in reports.items()}
         self._names = {i: one.name(i) for i, one in self._summaries.items()}
         self._end = end
-        self._unit, self._time_axis = time_axis("time since start", end, rangemode="tozero")
+        self._unit, self._time_layout = time_axis("time since start", end, rangemode="tozero")
         # Plotly would pad the axis by half the distance between two bars of a rare state.
-        self._time_axis["xaxis"]["autorangeoptions"] = {"clipmin": 0, "clipmax": 1.02 * end / self._unit or 1}
+        self._time_layout["xaxis"]["autorangeoptions"] = {
+            "clipmin": 0,
+            "clipmax": 1.02 * end / self._unit or 1,
+        }
+        self._stages = stage_times(self._summaries, self._starts)
+        self._time_layout["shapes"] = stage_marks(
+            {number: t / self._unit for number, t in self._stages.items()}
+        )
         self._counts = [
             np.array([(self._starts[i] + totals.t, totals.tokens) for totals in summary.curve()]).T
             for i, summary in self._summaries.items()
@@ -121,7 +136,7 @@ class RunCharts:
         traces = [_bars(state, STATE_COLORS[state], hoverinfo="text", **bar) for state, bar in bars.items()]
         traces += [self._crashes(), *self._hub_outages(), *self._rollbacks()]
         layout: Json = {"barmode": "overlay", "bargap": 0, "height": 60 + 32 * len(self._names)}
-        return chart(title, traces, wide=True, yaxis=self._island_axis(), **layout, **self._time_axis)
+        return chart(title, traces, wide=True, yaxis=self._island_axis(), **layout, **self._time_layout)
 
     def _crashes(self) -> Json:
         """Mark each crash, since one that ends its job is followed only by queued time."""
@@ -293,12 +308,12 @@ class RunCharts:
     def _loss_chart(self, title: str, traces: Callable[[int], list[Json]], empty: str) -> Json:
         """Plot losses against the tokens of all islands, so that a wait in a queue takes no room."""
         lines = [trace for island in self._summaries for trace in traces(island)]
-        return chart(
-            title, lines, empty, xaxis=axis("tokens of all islands", rangemode="tozero"), yaxis=axis("loss")
-        )
+        x = axis("tokens of all islands", rangemode="tozero")
+        stages = stage_marks({number: self._tokens([t])[0] for number, t in self._stages.items()})
+        return chart(title, lines, empty, xaxis=x, yaxis=axis("loss"), shapes=stages)
 
     def _chart(self, title: str, y: Json, lines: list[Json], empty: str = "No data yet.") -> Json:
-        return chart(title, lines, empty, yaxis=y, **self._time_axis)
+        return chart(title, lines, empty, yaxis=y, **self._time_layout)
 
 
 def _bars(name: str, color: str, **fields: object) -> Json:

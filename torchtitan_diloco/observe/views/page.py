@@ -3,7 +3,7 @@
 import base64
 import hashlib
 import html
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from importlib.resources import files
 from string import Template
@@ -23,6 +23,7 @@ PALETTE = (
     "#2f6fde", "#e8790c", "#1a9c6b", "#c2409a", "#7a5cd6", "#17a2b8", "#a67c00", "#d43f3f",
     "#5b6b7f", "#7cb518", "#8c564b", "#f08cb4", "#123f8c", "#f2b134", "#0b5d46", "#9db7f0",
 )  # fmt: skip
+GREY = "#8793a3"
 
 
 def label(text: str) -> str:
@@ -53,6 +54,18 @@ def stems(name: str, index: int, tops: Sequence[Mark], bases: Sequence[float]) -
         "error_y": down | {"color": color, "thickness": 1, "width": 0},
         "showlegend": False,
     }
+
+
+def stage_marks(places: Mapping[int, float], index: int | None = None) -> list[Json]:
+    """Build the ``shapes`` of a layout that mark each stage, by number, at its x, in the color of curve ``index``."""
+    color = GREY if index is None else PALETTE[index % len(PALETTE)]
+    line = {"color": color, "width": 1, "dash": "dash"}
+    across = {"type": "line", "line": line, "yref": "paper", "y0": 0, "y1": 1}
+    beside = {"textposition": "end", "textangle": 0, "xanchor": "left", "yanchor": "top"}
+    return [
+        across | {"x0": x, "x1": x, "label": beside | {"text": f"stage {number}"}}
+        for number, x in places.items()
+    ]
 
 
 def trace_fields(marks: Sequence[Mark]) -> Json:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from torchtitan_diloco.observe.summary.model import Run
-from torchtitan_diloco.observe.views.page import Json, Mark, axis, chart, line_trace
+from torchtitan_diloco.observe.views.page import Json, Mark, axis, chart, line_trace, stage_marks
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, short_count
 
 MOST_CHARTS = 12
@@ -58,7 +58,15 @@ def score_charts(runs: Sequence[Run]) -> Iterator[Json]:
                 yield one.tokens if has_tokens else one.step, value, f"step {one.step:,}<br>{score(value)}"
 
     names = list(dict.fromkeys(name for one in scored for name in one.scores))
+    stages = [
+        mark for index, run in enumerate(runs) if has_tokens for mark in stage_marks(_thresholds(run), index)
+    ]
     for name in names[:MOST_CHARTS]:
         lines = [line_trace(run.name, index, marks(run, name)) for index, run in enumerate(runs)]
         x = axis("merged tokens" if has_tokens else "step", rangemode="tozero")
-        yield chart(f"Score: {name}", lines, xaxis=x, yaxis=axis("score"))
+        yield chart(f"Score: {name}", lines, xaxis=x, yaxis=axis("score"), shapes=stages)
+
+
+def _thresholds(run: Run) -> dict[int, int]:
+    """Return the merged tokens at which each stage that has begun was due, by number."""
+    return {stage.number: stage.at_tokens for one in run.summaries().values() for stage in one.begun_stages}
