@@ -46,6 +46,7 @@ PATHS = {
 COMMAND = """
 echo $DILOCO_MILESTONE_STEP >> begun
 while [ -e hold ]; do sleep 0.2; done
+echo "{{\\"step\\": $DILOCO_MILESTONE_STEP}}" > $DILOCO_SCORES_PATH
 {launch}
 """
 PUBLISH = "test -e $DILOCO_EXPORT_PATH/config.json"
@@ -161,6 +162,9 @@ class Campaign:
             torch.testing.assert_close(
                 read(self.folder / f"exports/step-{one.step}"), read(expected), rtol=0, atol=0
             )
+        assert [one.scores for one in read_folders(self.run.path).scores] == [
+            {"step": one.step} for one in kept
+        ]
         assert (self.folder / "exports/latest").readlink().name == kept[-1].path.name
         self.stop_server()
         assert not self.alerts()

@@ -19,7 +19,7 @@ from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.page import render_page
 from torchtitan_diloco.observe.views.tables import Column, Table, printable
-from torchtitan_diloco.observe.views.terminal import brief_grid, warning_lines, wide_console
+from torchtitan_diloco.observe.views.terminal import brief_grid, grids, warning_lines, wide_console
 from torchtitan_diloco.store.folder import RunPaths
 
 POINTS = 4096
@@ -51,7 +51,7 @@ class Report(SourceOptions):
     output: Annotated[Path, shown_as_output("FILE")] = Path("report.html")
     """The HTML file to write."""
     csv: Annotated[Path | None, shown("NAME.csv", "no CSV files")] = None
-    """Also write the summary to this file, with NAME-curves.csv, NAME-faults.csv and NAME-node-hours.csv beside it."""
+    """Also write the summary to this file, with further tables such as NAME-curves.csv beside it."""
     target_loss: Annotated[float | None, shown("LOSS", "the lowest that all runs reach")] = None
     """The loss for which the report gives each run's "time to target"."""
 
@@ -93,12 +93,13 @@ def main(argv: list[str]) -> int:
             write("--csv", options.csv.with_stem(options.csv.stem + suffix), text)
     console = wide_console()
     table = comparison.decision()
+    scores = comparison.scores()
     console.print(
         Group(
             *brief_grid(table, console.width, BRIEF),
             table.caption,
             *brief_grid(comparison.sources(), console.width),
-            *brief_grid(comparison.scores(), console.width),
+            *(grids(scores.columns, scores.rows, console.width) if scores.rows else ()),
             *brief_grid(comparison.node_hours(), console.width),
             *warning_lines([*map(printable, skipped), *comparison.warnings()]),
         )

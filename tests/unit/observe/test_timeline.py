@@ -94,7 +94,7 @@ def test_the_charts_mark_a_stage_where_it_began_until_a_rollback(tmp_path):
     run = read(tmp_path, log.t)
     live = stage_marks(dashboard(run))
     report = stage_marks(Comparison([run]).page())
-    assert live["Timeline"] == live["Bandwidth"] == report["Training loss by wall time"] == [("stage 2", 12)]
+    assert live["Bandwidth"] == report["Training loss by wall time"] == [("stage 2", 12)]
     assert live["Training loss"] == report["Training loss by tokens"] == [("stage 2", 10 * TOKENS)]
     log.step = 5
     log.event("rewind", generation=1, to=5).write(tmp_path)

@@ -102,16 +102,10 @@ class RunCharts:
         self._timelines = {i: timeline_of(report, self._lengths[i]) for i, report in reports.items()}
         self._names = {i: one.name(i) for i, one in self._summaries.items()}
         self._end = end
-        self._unit, self._time_layout = time_axis("time since start", end, rangemode="tozero")
+        self._unit, self._time_axis = time_axis("time since start", end, rangemode="tozero")
         # Plotly would pad the axis by half the distance between two bars of a rare state.
-        self._time_layout["xaxis"]["autorangeoptions"] = {
-            "clipmin": 0,
-            "clipmax": 1.02 * end / self._unit or 1,
-        }
+        self._time_axis["xaxis"]["autorangeoptions"] = {"clipmin": 0, "clipmax": 1.02 * end / self._unit or 1}
         self._stages = stage_times(self._summaries, self._starts)
-        self._time_layout["shapes"] = stage_marks(
-            {number: t / self._unit for number, t in self._stages.items()}
-        )
         self._counts = [
             np.array([(self._starts[i] + totals.t, totals.tokens) for totals in summary.curve()]).T
             for i, summary in self._summaries.items()
@@ -136,7 +130,7 @@ class RunCharts:
         traces = [_bars(state, STATE_COLORS[state], hoverinfo="text", **bar) for state, bar in bars.items()]
         traces += [self._crashes(), *self._hub_outages(), *self._rollbacks()]
         layout: Json = {"barmode": "overlay", "bargap": 0, "height": 60 + 32 * len(self._names)}
-        return chart(title, traces, wide=True, yaxis=self._island_axis(), **layout, **self._time_layout)
+        return chart(title, traces, wide=True, yaxis=self._island_axis(), **layout, **self._time_axis)
 
     def _crashes(self) -> Json:
         """Mark each crash, since one that ends its job is followed only by queued time."""
@@ -313,7 +307,8 @@ class RunCharts:
         return chart(title, lines, empty, xaxis=x, yaxis=axis("loss"), shapes=stages)
 
     def _chart(self, title: str, y: Json, lines: list[Json], empty: str = "No data yet.") -> Json:
-        return chart(title, lines, empty, yaxis=y, **self._time_layout)
+        stages = stage_marks({number: t / self._unit for number, t in self._stages.items()})
+        return chart(title, lines, empty, yaxis=y, shapes=stages, **self._time_axis)
 
 
 def _bars(name: str, color: str, **fields: object) -> Json:

@@ -8,9 +8,13 @@ from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, sh
 
 MOST_CHARTS = 12
 """The tables have the further scores."""
-LATEST_MILESTONES = 4
+LATEST_MILESTONES = 3
 
-score = "{:.4g}".format
+
+def score(value: float) -> str:
+    return f"{value:.4f}" if abs(value) < 1000 else f"{value:.4g}"
+
+
 COLUMNS = (
     Column("run", "run"),
     Column("score", "score"),
