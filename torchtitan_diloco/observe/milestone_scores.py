@@ -3,6 +3,7 @@
 import json
 import logging
 import math
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
@@ -108,6 +109,7 @@ class ScoreKeeper:
         self._home = home
         self._checkpoints = checkpoints
         self._curves = curves
+        self._environment = dict(os.environ)  # now, since a trainer changes it while it opens its W&B run
         self._output: Path | None = None
         self._drawn: list[Scored] | None = None
         self._followed_at = -math.inf
@@ -166,4 +168,4 @@ class ScoreKeeper:
             save_scores(self._home, scored)
         if scored != self._drawn and (self._home / SCORES).exists():
             self._drawn = scored
-            self._curves.draw(self._home, scored)
+            self._curves.draw(self._home, scored, self._environment)

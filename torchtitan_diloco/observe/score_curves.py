@@ -8,7 +8,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
@@ -25,6 +25,8 @@ logger = logging.getLogger(__name__)
 
 NAME = "scores"
 """Names the run's subfolder, and begins the name of each curve."""
+OF_THE_ISLAND = ("WANDB_SERVICE", "WANDB_RESUME", *SELECTORS)
+"""The variables that concern only an island's own W&B run."""
 WANDB_TIMEOUT = "the limit for W&B", 300.0
 
 
@@ -45,7 +47,7 @@ class ScoreCurves(msgspec.Struct, frozen=True):
             metrics.enable_tensorboard, metrics.enable_wandb, metrics.save_tb_folder, config.job.name, run_id
         )
 
-    def draw(self, home: Path, scored: Sequence[Scored]) -> None:
+    def draw(self, home: Path, scored: Sequence[Scored], variables: Mapping[str, str]) -> None:
         """Show the scores that are stored in ``home``. A failure is only logged, since the next call makes up for it."""
         folder = home / self.folder / NAME
         if self.tensorboard:
@@ -55,9 +57,8 @@ class ScoreCurves(msgspec.Struct, frozen=True):
                 logger.warning("%s cannot be written (%s); TensorBoard lacks scores", folder, error.strerror)
         if self.wandb and self._writer(folder).history().read() != _points(scored):
             command = [sys.executable, "-m", __name__, str(home), msgspec.json.encode(self).decode()]
-            environment = os.environ | {RUN_ID: self.run_id}
-            for name in ("WANDB_SERVICE", *SELECTORS):  # these belong to the trainer's run
-                environment.pop(name, None)
+            environment = {name: text for name, text in variables.items() if name not in OF_THE_ISLAND}
+            environment[RUN_ID] = self.run_id
             if problem := run_command(command, environment, WANDB_TIMEOUT).problem:
                 logger.warning("W&B lacks scores, since the process that sends them %s", problem)
 

@@ -225,7 +225,7 @@ def test_the_real_wandb_gets_each_score_once_and_a_new_run_after_a_rollback(tmp_
     for names in (["kept", "lost"], ["kept", "lost"], ["kept", "new"]):
         scored = [Scored(step, 100 * step, {name: 0.5}) for step, name in enumerate(names, 1)]
         save_scores(tmp_path, scored)
-        ScoreCurves(wandb=True, run_name="job", run_id="job").draw(tmp_path, scored)
+        ScoreCurves(wandb=True, run_name="job", run_id="job").draw(tmp_path, scored, os.environ)
     words = (b"scores/kept", b"scores/lost", b"scores/new", b"rolled-back", b"job-scores-rollback-1")
     files = sorted(
         tmp_path.glob("tb/scores/wandb/offline-*/*.wandb"), key=lambda file: file.stat().st_mtime_ns
