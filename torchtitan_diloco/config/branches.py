@@ -15,10 +15,13 @@ from typing import Any
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
+from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.validation.budget import COOLDOWN
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.outer.history.amendments import LR_SCALE, SYNC_EVERY, WEIGHTS
+from torchtitan_diloco.outer.history.in_effect import NOT_CONFIGURED
+from torchtitan_diloco.outer.history.stages import Plan, describe_stage, stage_request
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, former_names
 
 SWITCH = "checkpoint.initial_load_amendments"
@@ -35,11 +38,13 @@ class BranchSettings:
         lr: ``optimizer.lr``; None if the trainer was not configured from a TOML file.
         sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources, and
             as ``setting`` the value of its key ``weight``, which need not be a number.
+        stages: Those in its file.
     """
 
     semi_sync: SemiSyncConfig
     lr: float | None
     sources: Mapping[str, Mapping[str, Any]]
+    stages: Plan = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -61,7 +66,10 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
     """Compare the amended run with the branch's settings. Raises UserError if the branch's method cannot be amended."""
     found = Inheritance()
     traits = own.semi_sync.traits
+    _apply_stages(found, point.missed_stages(own.stages), own)
     for key, (first, last) in point.amended().items():
+        if key in found.changes:
+            continue
         if key == LR_SCALE:
             _inherit_lr_scale(found, last, point, own.lr)
         elif key == WEIGHTS:
@@ -74,6 +82,17 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
             f"amendments; set {' and '.join(found.in_file)}, or set {SWITCH} = false to drop them"
         )
     return found
+
+
+def _apply_stages(found: Inheritance, stages: Plan, own: BranchSettings) -> None:
+    """Begin with the settings of stages that the branch would otherwise pass, as one at the end of the run's budget."""
+    names = stage_names([source["path"] for source in own.sources.values()])
+    run_names = {name: in_run or name for name, in_run in zip(names, own.sources, strict=True)}
+    configured = {**NOT_CONFIGURED, SYNC_EVERY: own.semi_sync.sync_every}
+    for stage in stages:
+        found.in_file.append(f"the settings of the stage {describe_stage(stage)}")
+        for key, value in stage_request(stage, run_names).items():
+            found.changes[key] = [configured[key], value]
 
 
 def _inherit_value(found: Inheritance, key: str, first: object, last: object, config: SemiSyncConfig) -> None:

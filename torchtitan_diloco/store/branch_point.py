@@ -13,6 +13,8 @@ from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.history.amendments import LR_SCALE, Amendment, amended, history, in_order
+from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
+from torchtitan_diloco.outer.history.stages import Plan, due_stages
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.spec import MANIFEST
 from torchtitan_diloco.store import milestones
@@ -139,6 +141,11 @@ class BranchPoint:
         amendments = self._amendments
         values = {key: history(amendments, key, None) for key in sorted(amended(amendments))}
         return {key: (each[0][1], each[-1][1]) for key, each in values.items()}
+
+    def missed_stages(self, plan: Plan) -> Plan:
+        """Return the stages of a branch's plan that lie before its first token, and that the run has not begun."""
+        origin = origin_of(self.stored.description.get("outer", {})) or UNKNOWN_ORIGIN
+        return due_stages(plan, self._amendments, self.merged_tokens() or 0, origin.tokens) if plan else []
 
     def settings(self) -> Mapping[str, Any]:
         """Return the settings in the model record, which releases before 0.4.0 do not write. Raises UserError."""

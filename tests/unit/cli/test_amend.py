@@ -185,3 +185,15 @@ def test_a_folder_without_the_file_of_the_run_takes_all_but_a_budget(run: Path) 
     assert list(asked(run / "island-2").values()) == [{"semi_sync.sync_every": 50}]
     with pytest.raises(UserError, match=r"has no config\.toml to check a budget against"):
         main([str(run), "--training.tokens", "5000"])
+
+
+def test_stages_come_from_the_named_file_and_do_not_keep_the_budget_up(run: Path) -> None:
+    stage = "[training]\ntokens = 9000\n[[stages]]\nat_tokens = 5000\nweights = {a = 0, b = 2}\n"
+    Path("run.toml").write_text(FILE.format(method="diloco") + stage)
+    assert main(["run.toml", "--stages", "--no-wait"]) == 0
+    assert main([str(run), "--stages-from", "run.toml", "--no-wait"]) == 0
+    assert main(["run.toml", "--training.tokens", "4000", "--no-wait"]) == 0
+    plan = {"stages": [{"at_tokens": 5000, "weights": {"b": 2.0}}]}
+    assert list(asked(run / "island-0").values()) == [plan, plan, {"training.tokens": 4000}]
+    with pytest.raises(UserError, match="name the file that has the stages with --stages-from"):
+        main([str(run), "--stages"])

@@ -223,3 +223,12 @@ def test_validate_on_the_host_knows_the_amendments(command):
     amended = Mark(0, 5, standing=80, since=1.0, amendments={"1": {"semi_sync.sync_every": 20}})
     said = command("validate run.toml --job.base llama3.llama3_debugmodel --semi_sync.sync_every 30", amended)
     assert "semi_sync.sync_every: 30 has no effect, because the run has adopted 20" in said
+
+
+def test_an_amendment_is_in_effect_only_until_a_later_stage_sets_its_setting(command):
+    amendments = {"1": {SCALE: 0.5, "semi_sync.sync_every": 20, "in_stage": 10}}
+    stages = {SCALE: 30, "semi_sync.sync_every": 10}
+    said = command(
+        "status run.toml", Mark(0, 5, standing=80, since=1.0, amendments=amendments, stages=stages)
+    )
+    assert "whatever the files say: semi_sync.sync_every = 20 One site" in said and "in_stage" not in said

@@ -54,6 +54,13 @@ def test_stages_have_tokens_and_weights_in_the_order_of_the_sources(tmp_path: Pa
         ("1e10", "8e9", "stages[1].at_tokens: (8,000,000,000) must be above"),
         ("1e10", '"11B"', "must be below training.tokens"),
         ('tokens = "11B"', "", "set training.tokens"),
+        ("[training]", "semi_sync.overlap = 45\nsemi_sync.sync_every = 100\n[training]", "give at least 46"),
+        (
+            "[training]",
+            'semi_sync.method = "none"\n[training]',
+            'not supported with semi_sync.method = "none"',
+        ),
+        ("[training]", "data.shared = false\n[training]", "set data.shared = true"),
         ("0.8", "0", "stages[1].lr_scale: must be greater than 0"),
     ],
 )

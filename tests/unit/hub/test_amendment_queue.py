@@ -175,3 +175,19 @@ def test_the_alert_names_each_dropped_request_and_survives_a_kill(tmp_path):
     for run in (hub.run, a_hub().run):
         (health := HubHealth(run, tmp_path, "")).check()
         assert all(f"= {n} is dropped" in health.report().alerts["amend"] for n in (1000, 2000))
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        {},
+        [{"at_tokens": 0, "weights": {"a": 1}}],
+        [{"at_tokens": 5, "weights": {"a": 0}}],
+        [{"at_tokens": 5, "weights": [1]}],
+        [{"at_tokens": 5, "weights": {"a": 1}, "lr": 1}],
+        [{"at_tokens": 5, "weights": {"a": 1}}] * 2,
+    ],
+)
+def test_malformed_stages_are_refused(plan):
+    with pytest.raises(RequestError, match="stages cannot be changed to"):
+        request(a_hub(), {"stages": plan})

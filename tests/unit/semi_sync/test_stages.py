@@ -16,6 +16,9 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.data.auditing.audit import Mixture, audit_run, describe_report
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.completion import stage_lines
+from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.history.amendments import LR_SCALE, STAGES, WEIGHTS, Amendment
 from torchtitan_diloco.outer.history.in_effect import repairs, requests_of
 from torchtitan_diloco.outer.history.stages import Plan, stage_id
@@ -95,6 +98,18 @@ def test_the_audit_has_the_samples_of_each_stage(tmp_path: Path) -> None:
         Mixture(7, 600, {a: 10, b: 30}),
     ]
     assert f"from slot 7, the stage at 600 tokens: {a} 25%, {b} 75% of 40 samples" in describe_report(report)
+
+
+def test_status_names_the_current_and_the_next_stage(tmp_path: Path) -> None:
+    def lines() -> list[str]:
+        return list(stage_lines(run_status(read_folders(tmp_path))))
+
+    island = Island(tmp_path, PLAN)
+    second = "at 200 tokens (b 100%, lr_scale = 0.5)."
+    assert lines() == ["In stage 1.", f"Stage 2 begins {second}"]
+    island.read(30)
+    third = "Stage 3 begins at 600 tokens (a 25%, b 75%, sync_every = 20)."
+    assert lines() == [f"In stage 2, which began {second}", third]
 
 
 def test_amended_weights_hold_until_the_next_stage(tmp_path: Path) -> None:

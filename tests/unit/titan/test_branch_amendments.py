@@ -161,3 +161,25 @@ def test_a_record_of_release_0_4_lacks_the_learning_rate(start, scale, trunk, tm
     values, warnings = decide(BranchPoint.read(folder))
     assert values.get(LR_SCALE) == scale and WEIGHTS in values
     assert ["is not recorded" in warning for warning in warnings] == ([] if scale else [True])
+
+
+@pytest.mark.parametrize(
+    ("at_tokens", "read"), [(64, "verses"), (256, "corpus")], ids=["begun", "at the end"]
+)
+def test_a_branch_begins_with_the_stage_that_its_tokens_have_reached(at_tokens, read, tmp_path):
+    """The run has begun the stage at 64 tokens, and ends at 256."""
+
+    def staged(name: str, *stages: tuple[int, str]) -> Path:
+        run = add_source(write_run(tmp_path / name, semi_sync=DILOCO))
+        with (run / "config.toml").open("a") as file:
+            for tokens, source in dict(stages).items():
+                weights = ", ".join(f"{each} = {int(each == source)}" for each in ("corpus", "verses"))
+                file.write(f"[[stages]]\nat_tokens = {tokens}\nweights = {{{weights}}}\n")
+        return run
+
+    origin = staged("origin", (64, "verses"))
+    train(origin, "--training.steps=8", "--training.tokens=256")
+    branch = staged("branch", (64, "verses"), (at_tokens, read))
+    train(branch, *branch_of(origin / CHECKPOINT, 12), "--training.tokens=384")
+    assert corpora_read(branch) == {read}
+    assert events(branch / "island-0", "branch")[0]["warnings"] == []

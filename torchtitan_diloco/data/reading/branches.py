@@ -14,6 +14,7 @@ from typing import Any
 from torchtitan_diloco.config.branches import SWITCH, BranchSettings, inheritance
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import split
@@ -224,7 +225,8 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
         yield from branch_positions(point, order, not checkpoint.initial_load_model_only)[1]
     keeps_step = not (checkpoint.initial_load_model_only or "train_state" in checkpoint.exclude_from_loading)
     if keeps_step and checkpoint.initial_load_amendments:
-        inherited = inheritance(point, BranchSettings(config.semi_sync, config.optimizer.lr, sources))
+        own = BranchSettings(config.semi_sync, config.optimizer.lr, sources, plan_of(config))
+        inherited = inheritance(point, own)
         yield from inherited.warnings
         if inherited.in_file:
             yield Finding(

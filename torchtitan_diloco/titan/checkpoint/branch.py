@@ -60,7 +60,7 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
                 method.inherited_tokens = tokens
             if setup.cooldown_start:
                 warnings += point.cooldown_warnings(_own_lr(checkpoints))
-            if checkpoints.inherits_amendments and point.amended():
+            if checkpoints.inherits_amendments and (point.amended() or setup.stages):
                 warnings += _inherit_amendments(checkpoints, point, method, setup, step)
         if DATALOADER not in checkpoints.exclude_from_loading:
             warnings += _seek(point, setup, keep=wanted(DATALOADER))
@@ -124,7 +124,7 @@ def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
                 "weight": source.weight,
                 "setting": table.weight,
             }
-    return BranchSettings(setup.config, _own_lr(checkpoints), sources)
+    return BranchSettings(setup.config, _own_lr(checkpoints), sources, setup.stages)
 
 
 def _require_floating_point(checkpoints: WarmStart, setup: Setup) -> None:
