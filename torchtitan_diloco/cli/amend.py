@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import tyro
 
 from torchtitan_diloco.cli.arguments import Parser, shown
@@ -46,7 +47,7 @@ from torchtitan_diloco.outer.history.amendments import (
     WEIGHTS,
 )
 from torchtitan_diloco.outer.history.in_effect import Request, describe_request, new_request_id
-from torchtitan_diloco.outer.history.stages import Plan
+from torchtitan_diloco.outer.history.stages import Plan, PlannedStage, require_kept
 from torchtitan_diloco.store.amendment_requests import ask, take_back
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
@@ -174,6 +175,8 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
         )
     if all(map(_has_finished, islands)):
         raise UserError(f"{folder}: {run_is_done(changes)}")
+    if STAGES in changes:
+        _require_begun_stages(folder, changes[STAGES])
     tails = [EventTail(IslandPaths(island).events, last=0) for island in islands]
     name = new_request_id()
     try:
@@ -183,6 +186,18 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
         raise unwritable(folder, error) from None
     _announce(changes)
     return await_agreement(name, islands, tails) if options.wait else 0
+
+
+def _require_begun_stages(folder: Path, plan: list[PlannedStage]) -> None:
+    """Refuse now what an island would refuse only when its job starts. Raises UserError."""
+    for summary in read_folders(folder).summaries().values():
+        for stage in summary.begun_stages:
+            try:
+                require_kept(
+                    msgspec.convert(msgspec.to_builtins(stage), PlannedStage), stage.number - 2, plan
+                )
+            except ValueError as error:
+                raise UserError(str(error)) from None
 
 
 def read(

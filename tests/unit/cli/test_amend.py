@@ -28,6 +28,7 @@ method = "{method}"
 overlap = 8
 num_islands = 3
 """
+STAGE = "[training]\ntokens = 9000\n[[stages]]\nat_tokens = 5000\nweights = {a = 0, b = 2}\n"
 H = ("--semi_sync.sync_every", "50")
 
 
@@ -188,8 +189,7 @@ def test_a_folder_without_the_file_of_the_run_takes_all_but_a_budget(run: Path) 
 
 
 def test_stages_come_from_the_named_file_and_do_not_keep_the_budget_up(run: Path) -> None:
-    stage = "[training]\ntokens = 9000\n[[stages]]\nat_tokens = 5000\nweights = {a = 0, b = 2}\n"
-    Path("run.toml").write_text(FILE.format(method="diloco") + stage)
+    Path("run.toml").write_text(FILE.format(method="diloco") + STAGE)
     assert main(["run.toml", "--stages", "--no-wait"]) == 0
     assert main([str(run), "--stages-from", "run.toml", "--no-wait"]) == 0
     assert main(["run.toml", "--training.tokens", "4000", "--no-wait"]) == 0
@@ -197,3 +197,15 @@ def test_stages_come_from_the_named_file_and_do_not_keep_the_budget_up(run: Path
     assert list(asked(run / "island-0").values()) == [plan, plan, {"training.tokens": 4000}]
     with pytest.raises(UserError, match="name the file that has the stages with --stages-from"):
         main([str(run), "--stages"])
+
+
+def test_a_site_refuses_to_change_a_stage_that_it_has_seen_begin(run: Path) -> None:
+    trace = Trace(run / "island-0", 0, "job")
+    trace.event("start", method="diloco")
+    trace.event("stages", stages=[{"number": 2, "at_tokens": 5000, "weights": {"b": 2.0}, "step": 40}])
+    trace.close()
+    Path("run.toml").write_text(FILE.format(method="diloco") + STAGE.replace("a = 0", "a = 1"))
+    with pytest.raises(UserError, match="has begun"):
+        main(["run.toml", "--stages", "--no-wait"])
+    Path("run.toml").write_text(FILE.format(method="diloco") + STAGE)
+    assert main(["run.toml", "--stages", "--no-wait"]) == 0

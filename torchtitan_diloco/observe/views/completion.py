@@ -141,17 +141,19 @@ def stage_fields(run: Run) -> dict[str, Any]:
     summaries = run.summaries()
     # An absent island may know an earlier plan, or a history that the run has left.
     informed = [summaries[i] for i in advancing(run) if i in summaries] or summaries.values()
-    latest = max(
-        informed,
-        key=lambda one: (max(one.rollbacks, default=0), (one.budget and one.budget[1]) or 0),
-        default=Summary(),
-    )
+    latest = max(informed, key=_standing, default=Summary())
     current = latest.begun_stages[-1:]
     later = [stage for stage in latest.stages if not current or stage.number > current[0].number]
     return {
         "stage": to_builtins(current[0]) if current else None,
         "next_stage": to_builtins(later[0]) if later else None,
     }
+
+
+def _standing(summary: Summary) -> tuple[int, int]:
+    """Return the generation and the merged tokens that an island has last seen."""
+    merged = summary.budget[1] if summary.budget else 0
+    return max(summary.rollbacks, default=0), merged
 
 
 def stage_lines(status: Row) -> Iterator[str]:

@@ -28,7 +28,7 @@ from torchtitan_diloco.outer.history.stages import (
     is_stage,
     latest_stages,
     plan_in_effect,
-    require_same_past,
+    require_kept,
     threshold_of,
 )
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
@@ -199,7 +199,9 @@ def changes_of(
         raise ValueError(f"{STAGES}: only a run that has a token budget can have stages")
     # The user was told that the run has the plan of a lost history, so this one takes it even if it is further on.
     if STAGES in pairs and IN_STAGE not in request:
-        require_same_past(before[STAGES], wanted[STAGES], merged)
+        for index, stage in enumerate(before[STAGES]):
+            if stage["at_tokens"] <= merged:  # another island may be requesting it
+                require_kept(stage, index, wanted[STAGES])
     require_exchange(pairs, slot, clock, overlap, steps)
     return pairs
 

@@ -52,14 +52,13 @@ def plan_request(amendments: Iterable[Amendment], configured: Plan) -> dict[str,
     return {FILE_PLAN: {STAGES: [[], configured]}} if configured and not has_plan(amendments) else {}
 
 
-def require_same_past(before: Plan, after: Plan, merged: int) -> None:
-    """Raise ValueError unless a new plan begins with the stages that the ``merged`` tokens have reached."""
-    for i, stage in enumerate(before):
-        if stage["at_tokens"] <= merged and after[i : i + 1] != [stage]:
-            raise ValueError(
-                f"{STAGES}[{i}]: the stage {describe_stage(stage)} has begun, so it and the stages before it must stay "
-                "as they are; add a later stage, or use `amend --weights`"
-            )
+def require_kept(begun: PlannedStage, index: int, plan: Plan) -> None:
+    """Raise ValueError unless a new plan has a stage that has ``begun`` at the same ``index``."""
+    if plan[index : index + 1] != [begun]:
+        raise ValueError(
+            f"{STAGES}[{index}]: the stage {describe_stage(begun)} has begun, so it and the stages before it must stay "
+            "as they are; add a later stage, or use `amend --weights`"
+        )
 
 
 def stage_id(stage: PlannedStage) -> str:
