@@ -1,6 +1,8 @@
 """Real islands and hubs of earlier releases beside those of this checkout."""
 
+import json
 import re
+import shutil
 import signal
 from contextlib import ExitStack
 from functools import cache
@@ -135,6 +137,10 @@ def test_the_last_deltas_that_0_9_has_left_in_a_spool_are_merged_after_the_upgra
 @pytest.mark.timeout(400)
 def test_a_tape_of_release_0_3_with_rda_replays(package_of, corpus, tmp_path):
     """The result is sent as float32, so that any other rounding of RDA would change the digests."""
+    corpus = shutil.copytree(corpus, tmp_path / "corpus")
+    manifest = json.loads((corpus / "manifest.json").read_text())
+    del manifest["tokenizer"]["settings_sha256"]  # that release did not write it
+    (corpus / "manifest.json").write_text(json.dumps(manifest))
     config = write_config(tmp_path, corpus)
     settings = [
         "--transport.kind=hub", "--semi_sync.method=decoupled", "--semi_sync.fragments=2", "--semi_sync.merge.method=rda",
