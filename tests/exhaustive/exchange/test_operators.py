@@ -67,6 +67,7 @@ DEFAULT_REGRESSIONS = (
     3207,  # a fork sends a slot again with more tokens, and then loses against the history with its first delta
     3231,  # an island stops when only one fragment has merged its steps of an outage
     3410,  # a job that has missed a raise of the budget ends after the others have spent the raised one
+    3492,  # the budget is spent while the slots are an interval behind the steps
 )
 
 

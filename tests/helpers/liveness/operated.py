@@ -772,13 +772,9 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         # A site that overtakes after a crash cannot learn whether the winner has the deltas that it had last sent.
         return estimate + site.unsettled[index]
 
-    def foreseeable_end(self, site):
+    def may_lose_outage(self, site):
         # A lower budget from another site's `amend` can end the run at a stuck slot, past which this one has trained.
-        activity = site.method.loop.activity
-        is_lowered = any(
-            amendments.TOKENS in each for each in requests_of(agreed_in(site.saved_state)).values()
-        )
-        return max(site.method.last_step(), activity.outage.passed if activity and is_lowered else 0)
+        return any(amendments.TOKENS in each for each in requests_of(agreed_in(site.saved_state)).values())
 
     def budget_of(self, state):
         return AgreedBudget.of(agreed_in(state)).tokens

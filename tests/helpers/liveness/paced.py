@@ -78,7 +78,15 @@ class PacedCampaign(Campaign):
         """Return the tokens by which a site's account of a fragment may differ from its merges."""
         return 0
 
-    def foreseeable_end(self, site):
+    def may_lose_outage(self, site):
+        return False
+
+    def latest_end(self, site):
+        """Slots lag behind the steps in an outage. The final ones must then merge the steps past the run's last."""
+        loop = site.method.loop
+        lost_steps = loop.token_account.counts().lost.get("run_ended", 0) / site.learner.batch_size
+        if loop.activity and (lost_steps <= self.config.sync_every or self.may_lose_outage(site)):
+            return max(site.method.last_step(), loop.activity.outage.passed)
         return site.method.last_step()
 
     def require_final_model(self):
@@ -87,7 +95,7 @@ class PacedCampaign(Campaign):
         for site in self.finished_sites():
             method = site.method
             # An island that joins or is rolled back just before a budget's end takes a step number before that end is known.
-            assert method.last_step() <= site.step <= self.foreseeable_end(site) + self.config.sync_every
+            assert method.last_step() <= site.step <= self.latest_end(site) + self.config.sync_every
             assert method.schedule_step(site.step) >= 0.95 * site.steps
             counts = method.loop.token_account.counts()
             assert (
