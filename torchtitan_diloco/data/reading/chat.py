@@ -25,25 +25,28 @@ from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folde
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.chat_template import (
     LOSS_FIELDS,
+    NO_EOS,
     ChatTemplate,
     Conversation,
     Encoded,
-    encode_as_torchtitan,
     is_learned,
 )
 from torchtitan_diloco.errors import Absent, UserError, unwritable
 from torchtitan_diloco.store.commit_marker import PIECE, hashed
 from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.store.migrations.chat import (
+    EARLIER,
+    EARLIER_NOTICE,
+    checked_lengths,
+    encode_as_torchtitan,
+)
 from torchtitan_diloco.titan.utils import tokenizer_class
 from torchtitan_diloco.util.files import exclusive, write_whole
 
 logger = logging.getLogger(__name__)
 
 Messages = list[dict[str, Any]]
-
-EARLIER = "torchtitan"
-"""The value of ``training.chat_encoding`` that releases before 0.4.0 implement."""
 
 _PAIRS = (("question", "answer"), ("prompt", "completion"))
 _ROLES = ("system", "user", "assistant", "tool")
@@ -61,8 +64,6 @@ _UNSUPPORTED = (
 """Fields of rows or messages with which other trainers add to the text, or learn only a part of it."""
 _RESERVED = ("messages", "add_generation_prompt", "continue_final_message", "chat_template", "strftime_now")
 """Arguments of ``apply_chat_template`` that a row may not set."""
-_SAMPLE = 1000
-"""The earlier encoding measures about this many conversations at startup."""
 _BATCH = 512  # conversations
 
 
@@ -228,12 +229,15 @@ class Conversations:
 
     def encode(self, row: int) -> Encoded | None:
         """Return a conversation's tokens, or None if they do not fit in a sequence."""
+        encoded = self._encode(row)
+        return encoded if len(encoded.ids) - 1 <= self._seq_len else None
+
+    def _encode(self, row: int) -> Encoded:
         conversation = self._read(row)
         if self._template is None:
-            encoded = encode_as_torchtitan(conversation["messages"], self._plain)
-        else:
-            (encoded,) = self._template.encode([self._template.render(conversation)])
-        return encoded if len(encoded.ids) - 1 <= self._seq_len else None
+            ids, prompt = encode_as_torchtitan(conversation["messages"], self._plain)
+            return Encoded(np.array(ids, dtype=np.int64), np.arange(len(ids)) >= prompt)
+        return self._template.encode([self._template.render(conversation)])[0]
 
     def _read(self, row: int) -> Conversation:
         with self.file.open() as file:
@@ -299,21 +303,18 @@ class Conversations:
         return found
 
     def _check_sample(self) -> list[int]:
-        """Return the rows that earlier releases skip. They determine the order of the others."""
-        logger.warning(
-            '%s: this run has training.chat_encoding = "torchtitan", as before 0.4.0, which adds a BOS token and gives '
-            "the chat template no special tokens. A new run gets the tokens of apply_chat_template",
-            self.file.setting,
-        )
-        sample = range(0, len(self), max(1, len(self) // _SAMPLE))
-        lengths = {row: len(encode_as_torchtitan(self[row], self._plain).ids) - 1 for row in sample}
-        long = [row for row in sample if lengths[row] > self._seq_len]
-        if len(long) == len(sample):
+        """Return the rows that the `EARLIER` encoding skips."""
+        logger.warning("%s: %s", self.file.setting, EARLIER_NOTICE)
+        if self._plain.eos_id is None:
+            raise UserError(NO_EOS)
+        lengths = checked_lengths(len(self), lambda row: len(self._encode(row).ids) - 1)
+        long = [row for row, length in lengths.items() if length > self._seq_len]
+        if len(long) == len(lengths):
             raise self._none_fits(list(lengths.values()))
         if long:
             logger.warning(
                 "%s: %d of %d checked conversations exceed training.seq_len = %d; such conversations are skipped",
-                self.file.setting, len(long), len(sample), self._seq_len,
+                self.file.setting, len(long), len(lengths), self._seq_len,
             )  # fmt: skip
         return long
 

@@ -24,7 +24,7 @@ LOSS_FIELDS = ("weight", "loss", "loss_mask", "step_loss_mask", "loss_scale", "t
 _GENERATION_TAG = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _CONTENT_END = "\ufdd0content\ufdd1"
 _ADD_TAGS = "put {% generation %} and {% endgeneration %} around the assistant's part of the chat template"
-_NO_EOS = f"{SETTING}: chat data needs an eos_token; add one to tokenizer_config.json"
+NO_EOS = f"{SETTING}: chat data needs an eos_token; add one to tokenizer_config.json"
 _EXAMPLE = {"messages": [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "He."}]}
 
 
@@ -55,7 +55,7 @@ class ChatTemplate:
                 f"{SETTING}: the tokenizer has no usable chat template; add chat_template.jinja there"
             )
         if tokenizer.end_id is None:
-            raise UserError(_NO_EOS)
+            raise UserError(NO_EOS)
         if tokenizer.tokenizer.encode_special_tokens:
             raise UserError(
                 f"{SETTING}: split_special_tokens would turn the chat template's special tokens into text; remove it "
@@ -189,22 +189,6 @@ def is_learned(message: dict[str, Any]) -> bool:
     if len(set(wishes.values())) > 1:
         raise ValueError(f"has an answer whose fields {', '.join(wishes)} contradict each other; keep one")
     return all(wishes.values())
-
-
-def encode_as_torchtitan(messages: Sequence[dict[str, Any]], tokenizer: Any) -> Encoded:
-    """Encode a question and its answer as releases before 0.4.0 did, with TorchTitan's own tokenizer. Raises UserError."""
-    try:
-        text = tokenizer.apply_chat_template(messages).rstrip("\n")
-        prompt = tokenizer.apply_chat_template(messages[:1], add_generation_prompt=True)
-    except Exception as error:  # a template can raise anything
-        raise UserError(
-            f"{SETTING}: the tokenizer has no usable chat template ({error}); add chat_template.jinja there"
-        ) from error
-    if tokenizer.eos_id is None:
-        raise UserError(_NO_EOS)
-    ids, asked = (tokenizer.encode(each, add_bos=True, add_eos=False) for each in (text, prompt))
-    ids += [tokenizer.eos_id] * (ids[-1:] != [tokenizer.eos_id])
-    return Encoded(np.array(ids, dtype=np.int64), np.arange(len(ids)) >= len(asked))
 
 
 def _marked(message: dict[str, Any]) -> dict[str, Any]:

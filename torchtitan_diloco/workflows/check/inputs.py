@@ -17,6 +17,7 @@ from torchtitan_diloco.data.divided.index import PARTS, is_divided, part_folder
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest, verify_sizes
 from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.store.migrations.chat import EARLIER
 
 _BRING = "copy it here, or correct the path"
 FETCH = "run `torchtitan-diloco data prepare` with the run's file first"
@@ -104,7 +105,7 @@ def require_conversations(config: RunConfig, *, is_launch: bool) -> None:
     if not (config.training.dataset_path or config.validation.dataset_path):
         return
     from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer  # slow: imports NumPy
-    from torchtitan_diloco.data.reading.chat import EARLIER, Conversations, chat_files
+    from torchtitan_diloco.data.reading.chat import Conversations, chat_files
 
     if config.training.chat_encoding == EARLIER:  # that encoding needs TorchTitan, so the islands check
         return

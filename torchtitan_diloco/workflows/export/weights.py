@@ -23,9 +23,10 @@ from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.reading.chat import EARLIER, chat_file
+from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import FULL, UserError, refused_by_disk, unwritable
+from torchtitan_diloco.store.migrations.chat import EARLIER
 from torchtitan_diloco.store.model_record import AVERAGED, EXPORTED_BY
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.util.files import appearing_folder, files_below
