@@ -106,8 +106,10 @@ class Builder:
             check_options(manifest, source, self.tokenizer)
 
     def ensure_index(self, source: DataSource) -> None:
-        """Divide a source's input, unless its path has an index. Equal inputs give equal indexes at all sites."""
-        self.fetch(source)
+        """Divide a source's input, unless its path has an index. Equal inputs give equal indexes at all sites.
+
+        Call `fetch` first.
+        """
         arguments = input_of(source), Path(source.path), source.format or "auto"
         _ensure_index(source, partial(divide, *arguments, accepts_copies=self.accepts_copies))
 
