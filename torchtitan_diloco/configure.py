@@ -15,7 +15,7 @@ from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
-from torchtitan_diloco.config.stages import plan_of, stage_names
+from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.titan import graphs_off_note, require_supported
@@ -25,7 +25,7 @@ from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.outer.samples import assignment
 from torchtitan_diloco.outer.spec import TITAN_SERIES
 from torchtitan_diloco.store.migrations.settings import RECORDED_DEFAULTS
-from torchtitan_diloco.store.model_record import BOS, LONGEST_SEQUENCE
+from torchtitan_diloco.store.model_record import BOS, CORPORA, LONGEST_SEQUENCE
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
 from torchtitan_diloco.titan.model.spec import island_base, run_model
@@ -105,7 +105,6 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         token_budget=config.training.tokens,
         cooldown_start=(config.training.tokens or 0) - cooldown if cooldown else 0,
         stage_plan=plan_of(config),
-        stage_names=tuple(stage_names(config.data.paths)),
         freeze=config.model.freeze,
         shared_data=config.data.shared,
         loader_ranks=config.data.loader_ranks,
@@ -180,7 +179,6 @@ def _warns(quiet: bool) -> bool:
 def _recorded(config: RunConfig, defaults: RunDefaults, corpora: dict[str, Any]) -> dict[str, Any]:
     """Return the settings that the island's checkpoints keep."""
     from torchtitan_diloco.data.reading.branches import longest_sequence
-    from torchtitan_diloco.data.reading.samples import CORPORA
 
     settings = recorded_settings(config)
     settings |= {
@@ -279,12 +277,12 @@ def _open_corpora(config: RunConfig) -> dict[str, Any]:
     with rank_0_first(config.comm.init_timeout_seconds):
         opened = open_sources(config)
     keep_open(opened)
-    corpora = identities(opened)
+    corpora = identities(config, opened)
     if os.environ.get("RANK", "0") == "0":
         for path in added_sources(config, corpora):
             logger.warning(
                 "data.sources: the checkpoint does not know %s, and an island that keeps its shards never reads an "
-                "added source; add it in a branch (docs/guides/data.md#change-the-data-of-a-run)",
+                "added source; see docs/guides/data.md#add-a-source",
                 path,
             )
     return corpora

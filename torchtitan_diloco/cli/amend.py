@@ -20,6 +20,7 @@ from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expa
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
+from torchtitan_diloco.config.run_defaults import DefaultsSource
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stages import plan_of
@@ -42,12 +43,13 @@ from torchtitan_diloco.outer.history.amendments import (
     LARGEST_LR_SCALE,
     LR_SCALE,
     MOMENTUM,
+    SOURCES,
     STAGES,
     TOKENS,
     WEIGHTS,
 )
 from torchtitan_diloco.outer.history.in_effect import Request, describe_request, new_request_id
-from torchtitan_diloco.outer.history.stages import Plan, PlannedStage, require_kept
+from torchtitan_diloco.outer.history.stages import PlannedStage, require_kept
 from torchtitan_diloco.store.amendment_requests import ask, take_back
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
@@ -112,9 +114,18 @@ def _own_file(run: str) -> Path:
     return Path(run)
 
 
-def read_stages(file: Path | None, overrides: Sequence[str]) -> Plan | None:
-    """Return the checked stages of a file, or None without a file. Raises UserError."""
-    return None if file is None else plan_of(load_config(file, overrides, needs_plugins=False).config)
+def read_stages(file: Path | None, overrides: Sequence[str]) -> Request | None:
+    """Return the request for the checked stages of a file, or None without a file. Raises UserError."""
+    if file is None:
+        return None
+    from torchtitan_diloco.workflows.check.stored_run import staged_sources  # slow: imports Arrow
+
+    resolved = load_config(file, overrides, needs_plugins=False)
+    request: dict[str, Any] = {STAGES: plan_of(resolved.config)}
+    # The name of a source depends on data.held_out, whose default is the run's.
+    if resolved.defaults.source is DefaultsSource.RUN and (added := staged_sources(resolved.config)):
+        request[SOURCES] = added
+    return request
 
 
 def _announce(changes: Request) -> None:
@@ -205,7 +216,7 @@ def read(
     overrides: Sequence[str],
     weights: str | None,
     lr_scale: float | None = None,
-    stages: Plan | None = None,
+    stages: Request | None = None,
 ) -> tuple[Path, dict[str, Any]]:
     """Return the run folder and the requested changes. Raise UserError for a setting that cannot be amended."""
     file = RunPaths(run).config if run.is_dir() else run
@@ -244,7 +255,11 @@ def _source_count(config: RunConfig) -> int | None:
 
 
 def _read_without_file(
-    folder: Path, overrides: Sequence[str], weights: str | None, lr_scale: float | None, stages: Plan | None
+    folder: Path,
+    overrides: Sequence[str],
+    weights: str | None,
+    lr_scale: float | None,
+    stages: Request | None,
 ) -> dict[str, Any]:
     """Only `run` copies the file into the run's folder. Without it, the islands check the changes, as a hub would."""
     changes = read_for_hub(overrides, weights, lr_scale, stages)
@@ -258,7 +273,7 @@ def _read_without_file(
 
 
 def read_for_hub(
-    overrides: Sequence[str], weights: str | None, lr_scale: float | None, stages: Plan | None
+    overrides: Sequence[str], weights: str | None, lr_scale: float | None, stages: Request | None
 ) -> dict[str, Any]:
     """Return the requested changes, which the hub checks against the run. Raises UserError."""
     changes: dict[str, Any] = {}
@@ -282,7 +297,7 @@ def with_options(
     weights: str | None,
     sources: int | None,
     lr_scale: float | None,
-    stages: Plan | None,
+    stages: Request | None,
 ) -> dict[str, Any]:
     """Add the changes that have options of their own. Raises UserError if one is invalid, or if there is no change."""
     if weights is not None:
@@ -294,7 +309,7 @@ def with_options(
             )
         changes[LR_SCALE] = lr_scale
     if stages is not None:
-        changes[STAGES] = stages
+        changes |= stages
     if not changes:
         raise UserError(f"amend: specify the changes as --section.key value; {AMEND_CHOICES}")
     return changes

@@ -8,7 +8,14 @@ the budget cancels it.
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from torchtitan_diloco.outer.history.amendments import FILE_PLAN, LAST_STEP, TOKENS, Amendment, Changes
+from torchtitan_diloco.outer.history.amendments import (
+    FILE_PLAN,
+    FOUND_SOURCE,
+    LAST_STEP,
+    TOKENS,
+    Amendment,
+    Changes,
+)
 
 _CONFIGURED, _END = "budget-", "end-"  # prefixes of ids; within a slot, the end sorts after every request
 LEAST_SHARE = 0.9
@@ -74,8 +81,8 @@ class Budget:
 
 
 def is_automatic(amendment: Amendment) -> bool:
-    """Whether the amendment only records a file's budget or stages, or the run's end, and so is no news to a user."""
-    return amendment.id.startswith((_CONFIGURED, _END, FILE_PLAN))
+    """Whether the amendment only records a file's budget, stages or sources, or the run's end, and is no news to a user."""
+    return amendment.id.startswith((_CONFIGURED, _END, FILE_PLAN, FOUND_SOURCE))
 
 
 def budgets_of(amendments: Iterable[Amendment]) -> Budgets:

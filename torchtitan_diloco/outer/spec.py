@@ -4,7 +4,7 @@
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from statistics import median
 from typing import Any, TypedDict
 
@@ -14,7 +14,11 @@ from torchtitan_diloco.outer.samples import assignment
 MANIFEST = "data.manifest"
 """The digests of the sources."""
 CORPUS_FACTS = "data.corpora"
-"""The `CorpusFacts` by digest. They are not compared, and only explain a difference of the digests."""
+"""The `CorpusFacts` by digest. They are not compared, but explain or excuse a difference of the digests."""
+OPTIONAL = "optional"
+"""The fact that a source has no weight of its own, so that other islands may lack it until the run gives it one."""
+RUN_NAME = "name"
+"""The fact that has a source's name in leases and amended weights."""
 FINGERPRINT = "model.fingerprint"
 """A digest of the names and shapes of the exchanged tensors, and of their places in the fragments."""
 FROZEN = "model.frozen_checksum"
@@ -42,6 +46,9 @@ _HINTS = {
     UNFUSED_RDA: "replay the same tape on all islands",
     TITAN_SERIES: "install the same TorchTitan on all islands",
 }
+
+_NO_CAUSES = ("path", RUN_NAME, OPTIONAL)
+"""The facts that do not explain why two digests differ."""
 
 NOISE_FACTOR = 4.0
 """Two islands may differ by this multiple of what bfloat16 changes on either of them."""
@@ -118,11 +125,18 @@ def _describe(key: str, mine: Any, theirs: Any, there: str) -> str:
     return f"{key}: {mine!r} here, {theirs!r} {there}{hint}"
 
 
-def unmatched_corpora(settings: Mapping[str, Any], other: Mapping[str, Any]) -> list[CorpusFacts]:
-    """Return the facts of the sources that the ``other`` side lacks. A run from before 1.0 has only their digests."""
-    facts = settings.get(CORPUS_FACTS) or {}
-    unmatched = Counter(settings.get(MANIFEST) or ()) - Counter(other.get(MANIFEST) or ())
-    return [facts.get(digest) or {"path": f"the corpus {digest[:12]}"} for digest in unmatched.elements()]
+def unmatched_corpora(
+    settings: Mapping[str, Any], other: Mapping[str, Any], weighed: Collection[str]
+) -> list[CorpusFacts]:
+    """Return the facts of the sources that the ``other`` side lacks, and needs in order to join.
+
+    It does not need optional sources, nor those whose names amendments have ``weighed``, because an island checks the
+    amended weights against its sources before each step. A run from before 1.0 has only the digests.
+    """
+    known = settings.get(CORPUS_FACTS) or {}
+    digests = Counter(settings.get(MANIFEST) or ()) - Counter(other.get(MANIFEST) or ())
+    unmatched = [known.get(digest) or {"path": f"the corpus {digest[:12]}"} for digest in digests.elements()]
+    return [facts for facts in unmatched if not (facts.get(OPTIONAL) or facts.get(RUN_NAME) in weighed)]
 
 
 def _describe_other_corpora(mine: list[CorpusFacts], theirs: list[CorpusFacts], there: str) -> str:
@@ -141,7 +155,7 @@ def _describe_other_corpora(mine: list[CorpusFacts], theirs: list[CorpusFacts], 
 
 
 def _describe_other_facts(mine: CorpusFacts, theirs: CorpusFacts, there: str) -> str:
-    names = [name for name in mine if name != "path" and theirs.get(name, mine[name]) != mine[name]]
+    names = [name for name in mine if name not in _NO_CAUSES and theirs.get(name, mine[name]) != mine[name]]
     return (
         ", ".join(f"{name}: {mine[name]} here and {theirs[name]} {there}" for name in names)
         or "in its tokens"

@@ -12,6 +12,7 @@ import torch
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
+from torchtitan_diloco.data.reading.listed import ListedSource
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.exchange.gossip.mailbox import MakeMailbox
@@ -96,7 +97,7 @@ class Setup:
         has_hub: Whether a hub keeps the run's model.
         early_download: Fetches a hub's state while the checkpoint loads, on the gateway.
         stages: Those in the island's file.
-        stage_names: The names of the island's sources in the weights of stages, in their order.
+        sources: Those in the island's file, in its order.
     """
 
     config: SemiSyncConfig
@@ -142,7 +143,7 @@ class Setup:
     has_hub: bool = False
     checkpoints: Path | None = None
     stages: Plan = field(default_factory=list)
-    stage_names: Sequence[str] = ()
+    sources: Sequence[ListedSource] = ()
 
     @property
     def judges_loss(self) -> bool:

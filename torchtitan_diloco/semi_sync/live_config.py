@@ -2,12 +2,13 @@
 
 import contextlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
 from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.data.reading.listed import ListedSource, names_in_run, optional_identities
 from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.history.amendments import (
     LR_SCALE,
@@ -28,8 +29,10 @@ from torchtitan_diloco.outer.history.in_effect import (
     requests_of,
     settings_in_effect,
     still_wanted,
+    with_pending,
 )
 from torchtitan_diloco.outer.history.rollback import Rollback, is_undone
+from torchtitan_diloco.outer.history.sources import source_requests
 from torchtitan_diloco.outer.history.stages import (
     Plan,
     by_run_name,
@@ -38,6 +41,7 @@ from torchtitan_diloco.outer.history.stages import (
     due_stages,
     has_plan,
     is_stage,
+    later_stages,
     plan_in_effect,
     plan_request,
     stage_id,
@@ -59,14 +63,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class OwnStages:
-    """What an island's file says about stages.
-
-    Attributes:
-        sources: The name of each source in the weights of stages -> its name in the run.
-    """
+    """What an island's file says about stages, and the sources that they name."""
 
     plan: Plan = field(default_factory=list)
-    sources: Mapping[str, str] = field(default_factory=dict)
+    sources: Sequence[ListedSource] = ()
 
 
 class LiveConfig:
@@ -94,13 +94,34 @@ class LiveConfig:
     def _plan(self) -> Plan:
         return plan_in_effect(self.agreed, self._stages.plan)
 
+    @property
+    def _run_names(self) -> dict[str, str]:
+        return names_in_run(self._stages.sources, self.agreed)
+
+    def _names_in_order(self) -> list[str]:
+        """Return the run's names for the sources in the island's file."""
+        names = self._run_names
+        return [names[source.stage_name] for source in self._stages.sources]
+
+    def later_stages(self, inherited: int) -> Plan:
+        """Return the stages that have yet to begin, in a branch that has ``inherited`` tokens."""
+        return later_stages(self._plan, self.agreed, inherited)
+
+    def requested_weights(self) -> dict[str, float] | None:
+        """Return the weights that `amend` has asked of this island, while the run has yet to adopt them. Gateway only."""
+        pending = asked(self._trace.folder) if self._trace.folder else {}
+        weights = settings_in_effect({}, with_pending(self.agreed, pending))[WEIGHTS]
+        names = self._names_in_order()
+        is_pending = isinstance(weights, list) and len(weights) == len(names)
+        return dict(zip(names, weights, strict=True)) if is_pending else None
+
     def wanted(
         self, slot: int, clock: SlotClock, sources: list[str], merged: int = 0, inherited: int = 0
     ) -> dict[str, Changes]:
         """Return the amendment requests for the header of ``slot``. Gateway only; rejections are permanent.
 
         Args:
-            sources: The island's corpora in configuration order.
+            sources: The loader's corpora in configuration order, if `OwnStages` does not list them.
             merged, inherited: The run's merged tokens, and those of them that a branch has begun with.
         """
         fit = partial(
@@ -108,7 +129,7 @@ class LiveConfig:
             slot=slot,
             clock=clock,
             configured=self._configured,
-            sources=sources,
+            sources=self._names_in_order() or sources,
             overlap=self._config.overlap,
             steps=self._steps,
             merged=merged,
@@ -117,11 +138,13 @@ class LiveConfig:
         if clock.budget:
             found |= clock.budget.request(self.agreed)
             found |= plan_request(self.agreed, self._stages.plan)
+        mixtures = [self.weights(slot), *(stage["weights"] for stage in self.later_stages(inherited))]
+        found |= source_requests(self.agreed, optional_identities(self._stages.sources, mixtures))
         stages: dict[str, Changes] = {}
         if clock.budget and clock.steps == ENDLESS:  # the final slots have no steps after them
             for stage in due_stages(self._plan, self.agreed, merged, inherited):
                 name = stage_id(stage)
-                request = stage_request(stage, self._stages.sources)
+                request = stage_request(stage, self._run_names)
                 try:
                     stages[name] = fit(request, agreed=self.agreed)
                 except (
@@ -224,7 +247,7 @@ class LiveConfig:
 
     def weights(self, slot: int) -> dict[str, float]:
         """Return the amended mixture weights, by source."""
-        return by_run_name(settings_in_effect({}, self.agreed, slot)[WEIGHTS], self._stages.sources)
+        return by_run_name(settings_in_effect({}, self.agreed, slot)[WEIGHTS], self._run_names)
 
     def lr_scale(self, slot: int) -> float:
         """Return the factor on the inner learning rate for the steps that lead up to ``slot``."""

@@ -27,6 +27,7 @@ from torchtitan_diloco.semi_sync.data.assignment import DataAssignment
 from torchtitan_diloco.semi_sync.data.budget import BudgetTracker, MergedTokens
 from torchtitan_diloco.semi_sync.data.counted_data import CountedData
 from torchtitan_diloco.semi_sync.data.leased import DUPLICATE, LeasedData
+from torchtitan_diloco.semi_sync.data.missing import SourceWatch
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.entry.plan import CatchUp
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
@@ -93,8 +94,10 @@ class LoopState:
         blocks = len(self.fragments) == 1 and config.overlap == 0 and not config.traits.hub_clock
         founders = None if blocks else config.num_islands
         self.data = self._make_data(founders)
-        sources = dict(zip(setup.stage_names, self.data.sources(), strict=False))
-        self.live_config = LiveConfig(config, setup.trace, setup.steps, OwnStages(setup.stages, sources))
+        self.live_config = LiveConfig(
+            config, setup.trace, setup.steps, OwnStages(setup.stages, setup.sources)
+        )
+        self._source_watch = SourceWatch(setup, self.live_config)
         self.trains_through_faults = config.trains_through_faults(is_elastic=self.data.is_leased)
         self.activity = Activity() if self.trains_through_faults and self.group.is_gateway else None
         self.session: Session | None = None
@@ -241,6 +244,12 @@ class LoopState:
             self.budget.follow(self.clock, agreed, merged)
         if self.outer:
             self.live_config.report_stages(self.clock, self.outer.inherited_tokens)
+
+    def follow_weights(self, step: int) -> None:
+        """Read the run's mixture after ``step``, or drain if the island lacks one of its sources."""
+        self.data.weigh(self.live_config.weights(self.next_slot))
+        if self.outer and step < self.clock.last_step and not self.complete():
+            self._source_watch.check(self.next_slot, self.outer.inherited_tokens)
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
         """Return the amendments that the island requests in a slot. Gateway only."""

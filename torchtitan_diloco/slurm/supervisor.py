@@ -33,6 +33,7 @@ from torchtitan_diloco.store.events import (
     AWAITS_CORRECTION,
     FEWER_NODES,
     INCARNATION,
+    MISSING_SOURCE,
     NO_DATA,
     RESTARTED,
     Trace,
@@ -222,8 +223,8 @@ class Supervisor:
             self._after_finish()
         elif island.phase == UNMERGED:
             self._after_unmerged(island)
-        elif island.phase == ALL_REJECTED:
-            self._after_rejection(island)
+        elif island.phase in (ALL_REJECTED, MISSING_SOURCE):
+            self._wait_for_correction(island)
         elif island.phase == NEVER_MERGED:
             self._after_wait(self._record_outage("none of the island's work was merged", island))
         elif island.cause == HUB and island.state == "resume":
@@ -320,7 +321,7 @@ class Supervisor:
         if not self._restart(lost_node=False):
             self._after_wait(self._record_outage("the island's work is no longer merged", island))
 
-    def _after_rejection(self, island: IslandState) -> None:
+    def _wait_for_correction(self, island: IslandState) -> None:
         """Wait for a correction without the nodes. It may come at any site, so the job looks again now and then."""
         facts = self._facts
         minutes = _backoff(self._count_outage())

@@ -12,7 +12,15 @@ from typing import Any
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
 from torchtitan_diloco.outer.description import amendments_of
-from torchtitan_diloco.outer.history.amendments import LR_SCALE, Amendment, amended, history, in_order
+from torchtitan_diloco.outer.history.amendments import (
+    LR_SCALE,
+    WEIGHTS,
+    Amendment,
+    amended,
+    history,
+    in_order,
+)
+from torchtitan_diloco.outer.history.in_effect import settings_in_effect
 from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
 from torchtitan_diloco.outer.history.stages import Plan, due_stages
 from torchtitan_diloco.outer.samples.leases import run_positions
@@ -140,7 +148,10 @@ class BranchPoint:
         """Return the first and the latest value of each amended setting. The token budget is not among them."""
         amendments = self._amendments
         values = {key: history(amendments, key, None) for key in sorted(amended(amendments))}
-        return {key: (each[0][1], each[-1][1]) for key, each in values.items()}
+        ends = {key: (each[0][1], each[-1][1]) for key, each in values.items()}
+        if WEIGHTS in ends:
+            ends[WEIGHTS] = ends[WEIGHTS][0], settings_in_effect({}, amendments)[WEIGHTS]
+        return ends
 
     def missed_stages(self, plan: Plan) -> Plan:
         """Return the stages of a branch's plan that lie before its first token, and that the run has not begun."""

@@ -27,6 +27,8 @@ EXPORTED_BY = {"exported_by": "torchtitan-diloco"}
 FORMAT = 2
 BOS = "documents_begin_with_bos"
 """The key in the settings for ``framing.trains_with_bos``. Records from before 0.5.0 lack it."""
+CORPORA = "corpora"
+"""The key in the settings for ``samples.identities``. Records from before 0.6.0 lack it."""
 LONGEST_SEQUENCE = "longest_sequence"
 """The key in the settings for ``context_length.longest_sequence``. Records from before 0.8.0 lack it."""
 MAX_PACKED_BYTES = 1 << 28

@@ -109,7 +109,7 @@ def build_setup(
         has_hub=built_in and transport.uses_hub,
         tokens=config.token_budget,
         stages=config.stage_plan,
-        stage_names=config.stage_names,
+        sources=feed.listed() if feed else (),
         cooldown_start=config.cooldown_start,
         checkpoints=Path(trainer.checkpointer.folder) if config.checkpoint.enable else None,
         site=site_name(config),

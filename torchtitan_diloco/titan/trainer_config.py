@@ -59,8 +59,6 @@ class IslandTrainerConfig(Trainer.Config):
     """The merged tokens at which the cooldown of training.cooldown_tokens begins; 0 without one."""
     stage_plan: Annotated[Plan, tyro.conf.Suppress] = field(default_factory=list)
     """The [[stages]] of the file."""
-    stage_names: Annotated[tuple[str, ...], tyro.conf.Suppress] = ()
-    """The names of the sources in the weights of stages."""
     weights_at: Annotated[tuple[int, ...], tyro.conf.Suppress] = ()
     """The islands that begin with pretrained weights. No other island may then start the run."""
     site: Annotated[str, tyro.conf.Suppress] = ""

@@ -212,7 +212,7 @@ def test_init_pins_the_dataset_and_divides_the_texts_of_several_files(command, h
 def test_the_refusal_of_another_corpus_names_it_and_what_differs(command, hub):
     def settings():
         command("data prepare run.toml --island 0")
-        return described_corpora(island(0), identities(open_sources(island(0))))
+        return described_corpora(island(0), identities(island(0), open_sources(island(0))))
 
     theirs = settings()
     shutil.rmtree("data/code")

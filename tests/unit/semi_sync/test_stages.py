@@ -15,6 +15,7 @@ from tests.helpers.schedules import Feed, source
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.data.auditing.audit import Mixture, audit_run, describe_report
 from torchtitan_diloco.data.auditing.ledger import Ledger
+from torchtitan_diloco.data.reading.listed import ListedSource
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.completion import stage_lines
@@ -48,7 +49,7 @@ class Island:
             steps=200,
             tokens=2000,
             stages=plan,
-            stage_names=names,
+            sources=[ListedSource(path=own, stage_name=own, name=name) for name, own in self.names.items()],
         )
         if inherited:
             self.method.inherited_tokens = inherited

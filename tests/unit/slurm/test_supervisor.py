@@ -27,6 +27,7 @@ from torchtitan_diloco.store.events import (
     AWAITS_CORRECTION,
     FEWER_NODES,
     INCARNATION,
+    MISSING_SOURCE,
     RESTARTED,
     Trace,
 )
@@ -123,12 +124,13 @@ def test_an_island_that_ends_by_itself_is_not_restarted(state, phase, last, canc
     assert ("cancel_successors" in answer) == cancels
 
 
-def test_a_job_whose_run_needs_a_correction_keeps_the_chain_and_gives_up_its_nodes() -> None:
+@pytest.mark.parametrize("phase", [ALL_REJECTED, MISSING_SOURCE])
+def test_a_job_whose_run_needs_a_correction_keeps_the_chain_and_gives_up_its_nodes(phase: str) -> None:
     delays = []
     for start in range(7):
         job = Job()
         assert bool(job.environment[AWAITS_CORRECTION]) == bool(start)
-        answer = job.end("resume", "why", ALL_REJECTED, saved=0 if start else 40).answer
+        answer = job.end("resume", "why", phase, saved=0 if start else 40).answer
         assert answer.keys().isdisjoint({"give_up", "cancel_successors", "launch", "pause"})
         delays.append(answer["requeue_job"][1])
     assert delays == [f"StartTime=now+{minutes}minutes" for minutes in (10, 20, 40, 80, 160, 160, 160)]

@@ -140,6 +140,11 @@ class DataConfig:
         self.sources = [replace(one, share=self.share) if one.divided else one for one in self.sources]
 
     @property
+    def has_optional_sources(self) -> bool:
+        """Whether a source of weight 0 may be missing at a site until the run gives it weight."""
+        return self.shared and self.assignment == "elastic"
+
+    @property
     def paths(self) -> list[str]:
         """The path of each source."""
         return [source.path for source in self.sources]

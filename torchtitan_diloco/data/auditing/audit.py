@@ -288,11 +288,27 @@ def audit(ledgers: Sequence[IslandLedger]) -> Report:
     current = {name for ledger in ledgers for start in ledger.starts[-1:] for name in start["sources"]}
     for name in sorted(sources.keys() & (current | set(map(source_of, spans)))):
         report.epochs += _source_report(name, sources[name], spans, held, report)
-    # A branch inherits the positions of sources that it may no longer read.
-    used = (name for name, own in spans.items() if any(span.island != BEFORE_THE_LEDGERS for span in own))
-    known = {source_of(name) for name in used} - sources.keys()
-    report.problems += [f"source {name} is in the ledgers but described in none" for name in sorted(known)]
+    present = {ledger.island for ledger in ledgers}
+    for name, readers in sorted(_readers(spans).items()):
+        if name in sources:
+            continue
+        if readers & present:
+            report.problems.append(f"source {name} is in the ledgers but described in none")
+        else:
+            report.notes.append(
+                f"source {name} is not counted, because only islands without a ledger here have read it"
+            )
     return report
+
+
+def _readers(spans: Mapping[str, list[Span]]) -> dict[str, set[int]]:
+    """Return the islands that have read each source. A branch inherits the positions of sources that none has."""
+    readers: dict[str, set[int]] = defaultdict(set)
+    for name, own in spans.items():
+        for span in own:
+            if span.island != BEFORE_THE_LEDGERS:
+                readers[source_of(name)].add(span.island)
+    return readers
 
 
 def _sources(ledgers: Sequence[IslandLedger], report: Report) -> dict[str, dict[str, Any]]:

@@ -23,8 +23,8 @@ from torchtitan_diloco.data.reading.samples import (
     is_verified,
     origin_settings,
     reopen,
-    retired_sources,
     saved_settings,
+    spare_sources,
 )
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, shard_size
@@ -239,7 +239,7 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
     """Describe the sources that are verified on this machine, by name. The island checks the others."""
     sources = {}
     placement = held_out_placement(config)
-    retired = retired_sources(config)
+    retired = {path: one for path, one in spare_sources(config).items() if one["digest"]}
     for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
         with suppress(UserError, OSError):  # the source may exist only at the island's site
             if source.path in retired or is_verified(source.path):

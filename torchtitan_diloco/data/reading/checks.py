@@ -2,8 +2,9 @@
 
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
@@ -15,6 +16,7 @@ from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.divided.index import is_divided, typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
+from torchtitan_diloco.data.reading.listed import GUIDE
 from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.errors import Finding, UserError
 
@@ -50,7 +52,7 @@ def share_problems(config: RunConfig) -> Iterator[Finding]:
         is_known = not isinstance(source.path, Unexpanded)  # only the job may have the path's variables
         if is_unprepared(source):  # its preparation checks it
             continue
-        if is_known and (source.share or is_divided(source.path)) and not is_retired(config, source):
+        if is_known and (source.share or is_divided(source.path)) and not is_spare(config, source):
             try:
                 _check_share(config, source, f"data.sources[{i}].path")
             except UserError as error:
@@ -88,7 +90,7 @@ def option_problems(config: RunConfig) -> Iterator[str]:
         files = Path(source.path, FILE_NAME), assets.resolve(tokenizer) / "tokenizer.json"
         if (
             not source.prepare_from
-            or is_retired(config, source)
+            or is_spare(config, source)
             or not all(os.path.isfile(file) for file in files)
         ):
             continue
@@ -113,7 +115,7 @@ def unprepared_sources(config: RunConfig) -> Iterator[Finding]:
             continue
         from torchtitan_diloco.data.tokens.listing import is_token_source  # slow: imports NumPy
 
-        if is_token_source(path) or is_retired(config, source):
+        if is_token_source(path) or is_spare(config, source):
             continue
         start = f"data.sources[{i}].path: no prepared corpus at {path}"
         remedy = f"set prepare_from = {shown(path)} and give a new folder as path, or run `torchtitan-diloco data prepare`"
@@ -184,7 +186,7 @@ def _absent_but_needed(config: RunConfig) -> Iterator[Finding]:
             continue
         from torchtitan_diloco.data.tokens.listing import is_present  # slow: imports NumPy
 
-        if not (is_present(source.path) or is_retired(config, source)):
+        if not (is_present(source.path) or is_spare(config, source)):
             yield (
                 Finding(
                     f"data.sources[{i}].path: {source.path} does not exist, and is needed despite its weight of 0, because "
@@ -194,18 +196,61 @@ def _absent_but_needed(config: RunConfig) -> Iterator[Finding]:
             )
 
 
-def is_retired(config: RunConfig, source: DataSource) -> bool:
-    """Return whether the island can do without a source's files."""
+def is_spare(config: RunConfig, source: DataSource) -> bool:
+    """Return whether a job can start without a source's files, since it is optional or retired."""
     if source.weight:
         return False
-    from torchtitan_diloco.data.reading.samples import retired_sources  # slow: imports Arrow
+    from torchtitan_diloco.data.reading.samples import spare_sources  # slow: imports Arrow
 
-    return source.path in retired_sources(config)
+    return source.path in spare_sources(config)
+
+
+def is_retired(config: RunConfig, source: DataSource) -> bool:
+    """Return whether the island is done with a source's files."""
+    if source.weight:
+        return False
+    from torchtitan_diloco.data.reading.samples import is_optional, spare_sources  # slow: imports Arrow
+
+    spare = spare_sources(config)
+    return source.path in spare and not is_optional(spare, source.path)
+
+
+def optional_source_warning(config: RunConfig, number: int) -> Finding | None:
+    """Return a warning if the source at this index is optional, and a job could not read it. It reads no tokens."""
+    source = config.data.sources[number]
+    if not is_spare(config, source) or is_retired(config, source) or isinstance(source.path, Unexpanded):
+        return None
+    if not (problem := _why_unreadable(config, source)):
+        return None
+    return Finding(
+        f"data.sources[{number}].path: {problem}",
+        f"bring it here before the run gives it weight, or the island stops then ({GUIDE})",
+    )
+
+
+def _why_unreadable(config: RunConfig, source: DataSource) -> str:
+    from torchtitan_diloco.data.divided.parts import checked_parts  # slow: imports Arrow
+    from torchtitan_diloco.data.reading.samples import is_verified, open_optional, spare_sources
+    from torchtitan_diloco.data.tokens.listing import is_present
+
+    if is_unprepared(source):
+        return f"{source.path} has yet to be prepared from {source.prepare_from}"
+    if not is_present(source.path):
+        return f"{source.path} does not exist"
+    try:
+        is_parted = source.has_parts or is_divided(source.path)
+        folders = checked_parts(source.path, source.share).values() if is_parted else [Path(source.path)]
+        if all(map(is_verified, folders)):  # `unverified_corpora` reports the others
+            recorded = spare_sources(config)[source.path]
+            open_optional(config, replace(source, prepare_from=""), recorded["digest"])
+    except (UserError, OSError) as error:
+        return f"{source.path} cannot be read ({error})"
+    return ""
 
 
 def unverified_corpora(config: RunConfig) -> Iterator[Finding]:
     """Yield a warning for each corpus that the first job would have to read in full."""
-    for setting, path in _corpora(config):
+    for setting, path in _corpora(config, without=is_retired):
         from torchtitan_diloco.data.reading.samples import is_verified  # slow: imports Arrow
 
         with suppress(UserError, OSError):  # absent or incomplete: it may still be in transfer
@@ -245,10 +290,12 @@ def _token_sources(config: RunConfig) -> Iterator[tuple[str, str]]:
             yield setting, path
 
 
-def _corpora(config: RunConfig) -> Iterator[tuple[str, str]]:
+def _corpora(
+    config: RunConfig, without: Callable[[RunConfig, DataSource], bool] = is_spare
+) -> Iterator[tuple[str, str]]:
     """Yield (setting, path) of the training and validation data. `share_problems` checks the other parts of a share."""
     for i, source in enumerate(config.data.sources):
-        if not is_retired(config, source):
+        if not without(config, source):
             yield f"data.sources[{i}].path", typical_part(source.path)
     if config.validation.enable and config.validation.dataset_path:
         yield "validation.dataset_path", config.validation.dataset_path

@@ -1,7 +1,7 @@
 """Held-out data: a share of each training source, or a separate corpus."""
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -18,18 +18,17 @@ from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.data.reading.framing import reframed
 from torchtitan_diloco.data.reading.samples import (
     Placement,
-    Retired,
+    StandIn,
     held_out_placement,
+    is_optional,
     open_samples,
     reopen,
     require_embeddings,
 )
-from torchtitan_diloco.data.reading.streams import permute
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH, permute
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.megatron import is_megatron
 from torchtitan_diloco.errors import UserError
-
-"""The end of a path that says nothing about its corpus, as in ``web/**/*.ds``."""
 
 BLOCKS: Final = 256
 """Part of the samples' definition. A fixed number keeps the blocks at the same text for any sequence length."""
@@ -104,7 +103,7 @@ def split(samples: Samples, share: float, placement: Placement = "end") -> tuple
         UserError: Nothing is left to train on.
     """
     size = len(samples)
-    if not share:
+    if not (share and size):
         return samples, SampleRange(samples, size, size)
     boundary = size - held_out_count(size, share)
     if boundary < 1:
@@ -118,6 +117,12 @@ def split(samples: Samples, share: float, placement: Placement = "end") -> tuple
         rest, held_out = _set_aside(samples.parts[COMMON], count, placement)
         training = samples.for_training(rest, training.digest)
     return training, held_out
+
+
+def run_name(identity: Mapping[str, Any], share: float, placement: Placement) -> str:
+    """Return the name that a source of this identity has in leases and amended weights; "" if it is unseen."""
+    training, _ = split(StandIn("", identity["digest"], identity["sequences"]), share, placement)
+    return training.digest[:NAME_LENGTH]
 
 
 def _set_aside(samples: Samples, count: int, placement: Placement) -> tuple[Samples, Samples]:
@@ -180,27 +185,26 @@ class HeldOutSet:
 
     def _part(self, whole: Samples) -> Samples:
         part = split(whole, self.share, self.placement)[1]
-        return SampleRange(part, 0, 0) if isinstance(whole, Retired) else part
+        return SampleRange(part, 0, 0) if isinstance(whole, StandIn) else part
 
     def sample(self, parts: Sequence[Samples], limit: int | None = None) -> dict[str, Samples]:
         """Select the sequences that `batches` reads from the opened ``parts``, and group them by source name.
 
         ``limit`` defaults to ``sequences``. The sources share it equally, as far as they have sequences, and each gets at
-        least one. The sample ignores the weights, so that it stays the same when they are amended.
+        least one. The sample ignores the weights, so that it stays the same when they are amended. For the same reason,
+        an optional source gets a share on top of the limit.
         """
-        named = list(
-            zip(
-                source_names([self.corpus] if self.corpus else [s.path for s in self.sources]),
-                parts,
-                strict=True,
-            )
-        )
+        paths = [self.corpus] if self.corpus else [source.path for source in self.sources]
+        named = list(zip(source_names(paths), parts, strict=True))
         limit = limit or self.sequences
         if not limit or limit >= sum(map(len, parts)):
             return {name: part for name, part in named if len(part)}
+        required = [
+            pair for pair, path in zip(named, paths, strict=True) if not is_optional(self.known, path)
+        ]
+        counts = {name: min(len(part), max(1, limit // max(1, len(required)))) for name, part in named}
         # A small source leaves the rest of its share to the larger ones. Islands may list sources in different orders.
-        ordered = sorted(named, key=lambda pair: (len(pair[1]), pair[1].digest))
-        counts = {}
+        ordered = sorted(required, key=lambda pair: (len(pair[1]), pair[1].digest))
         for index, (name, part) in enumerate(ordered):
             counts[name] = min(len(part), max(1, limit // (len(ordered) - index)))
             limit -= counts[name]

@@ -1,5 +1,6 @@
 """Verify and open the corpora of an island's ``[[data.sources]]``, in any supported format, as its run knows them."""
 
+import logging
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -25,15 +26,18 @@ from torchtitan_diloco.data.tokens.listing import is_token_source, reads_token_f
 from torchtitan_diloco.data.tokens.reader import TokenCorpus, open_token_corpus
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.outer.spec import OPTIONAL
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, StepPaths
 from torchtitan_diloco.store.migrations.settings import resolved_choices
-from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.model_record import CORPORA, ModelRecord
+
+logger = logging.getLogger(__name__)
 
 Identities = Mapping[str, Mapping[str, Any]]
-"""The path of each source of a run -> its ``digest`` and its number of ``sequences``."""
+"""The path of each source of a run -> its ``digest``, its number of ``sequences``, and `OPTIONAL` if that applies."""
 
-CORPORA = "corpora"
-"""The key of the `Identities` in the settings of a model record. Records from before 0.6.0 lack it."""
+_UNSEEN = {"digest": "", "sequences": 0, OPTIONAL: True}
+"""The identity of an optional source whose files the site has yet to have."""
 _ORIGIN_SETTING = "checkpoint.initial_load_path"
 
 Placement = Literal["blocks", "end"]
@@ -45,8 +49,11 @@ _kept: dict[tuple[str, str], Samples] = {}
 
 
 @dataclass(frozen=True, slots=True)
-class Retired:
-    """Stands in for a source of weight 0 whose files are gone, so that the run keeps its identity and positions."""
+class StandIn:
+    """Takes the place of a source of weight 0 without files, so that the run keeps its identity and positions.
+
+    It is empty if the site has never had the files.
+    """
 
     path: str
     digest: str
@@ -65,21 +72,49 @@ class Retired:
 
 def open_sources(config: RunConfig) -> dict[str, Samples]:
     """Open and check the island's sources, by path. Raises UserError, and for suspect files only in a new run."""
-    known = retired_sources(config)
+    spare = spare_sources(config)
     opened = {}
     keep_open({})
     for source in config.data.sources:
+        if is_optional(spare, source.path):
+            opened[source.path] = _open_optional(config, source, spare[source.path])
+            continue
         require_share(source)
-        if source.has_parts and source.weight and os.environ.get("RANK", "0") == "0":  # it looks at each file
+        if source.has_parts and source.weight and _is_first_rank():  # it looks at each file
             check_divided_input(source, is_new_run=is_new(config))
         try:
-            samples = _open_for_run(config, source, known)
+            samples = _open_for_run(config, source, spare)
         except UserError as error:
             raise type(error)(f"{error}{_retirement_hint(config, source)}") from error
         if source.weight and (suspicions := getattr(samples, "suspicions", "")) and is_new(config):
             raise UserError(suspicions)
         opened[source.path] = samples
     return opened
+
+
+def _is_first_rank() -> bool:
+    return os.environ.get("RANK", "0") == "0"
+
+
+def _open_optional(config: RunConfig, source: DataSource, recorded: Mapping[str, Any]) -> Samples:
+    """Take whatever files are here, so that a site can replace a wrong copy. The run's weights name the right one."""
+    # Another rank must not repeat a preparation that has failed on the first.
+    table = source if _is_first_rank() else replace(source, prepare_from="")
+    try:
+        return open_optional(config, table, recorded["digest"])
+    except UserError as error:
+        if _is_first_rank():
+            logger.warning("%s cannot be read, so this job ends once it gets weight: %s", source.path, error)
+        return StandIn(source.path, recorded["digest"], recorded["sequences"])
+
+
+def open_optional(config: RunConfig, source: DataSource, recorded_digest: str) -> Samples:
+    """Open an optional source. Raises UserError, also for suspect files unless an earlier job has taken them."""
+    require_share(source)
+    samples = _open_for_run(config, source, {})
+    if samples.digest != recorded_digest and (suspicions := getattr(samples, "suspicions", "")):
+        raise UserError(suspicions)
+    return samples
 
 
 def _open_for_run(config: RunConfig, source: DataSource, known: Identities) -> Samples:
@@ -122,7 +157,7 @@ def keep_open(opened: Mapping[str, Samples]) -> None:
 
 
 def reopen(source: DataSource, tokenizer_dir: str | Path, seq_len: int, known: Identities) -> Samples:
-    """Like `open_samples`, for a run that has opened the ``known`` sources before. It may return `Retired`."""
+    """Like `open_samples`, for a run that has opened the ``known`` sources before. It may return a `StandIn`."""
     if (identity := known.get(source.path)) is None:
         return open_samples(source, tokenizer_dir, seq_len)
     if (samples := _kept.get((os.path.abspath(source.path), identity["digest"]))) is not None:
@@ -133,7 +168,7 @@ def reopen(source: DataSource, tokenizer_dir: str | Path, seq_len: int, known: I
         samples = open_samples(replace(source, prepare_from=""), tokenizer_dir, seq_len)
         if samples.digest == identity["digest"]:
             return samples
-    return Retired(source.path, identity["digest"], identity["sequences"])
+    return StandIn(source.path, identity["digest"], identity["sequences"])
 
 
 def open_samples(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> Samples:
@@ -208,20 +243,37 @@ def require_embeddings(samples: Samples, path: str, *, size: int, written: bool)
     require_vocabulary(path=path, needed=samples.vocab_size, size=size, written=written)
 
 
-def identities(opened: Mapping[str, Samples]) -> dict[str, dict[str, Any]]:
-    return {path: {"digest": one.digest, "sequences": len(one)} for path, one in opened.items()}
+def identities(config: RunConfig, opened: Mapping[str, Samples]) -> dict[str, dict[str, Any]]:
+    """Identify the result of `open_sources`."""
+    spare = spare_sources(config)
+    found: dict[str, dict[str, Any]] = {}
+    for path, samples in opened.items():
+        found[path] = {"digest": samples.digest, "sequences": len(samples)}
+        if is_optional(spare, path):
+            found[path][OPTIONAL] = True
+    return found
 
 
-def retired_sources(config: RunConfig) -> Identities:
-    """Return the sources of weight 0 whose files are not needed, because a checkpoint here identifies them."""
-    paths = {source.path for source in config.data.sources if not source.weight}
+def spare_sources(config: RunConfig) -> Identities:
+    """Return the sources of weight 0 without whose files a job can start.
+
+    A source is *optional* if the island's file has never given it weight, and the islands share elastic data. Any other
+    is *retired* if a checkpoint here identifies it.
+    """
+    paths = [source.path for source in config.data.sources if not source.weight]
     if not paths:
         return {}
-    found: dict[str, Mapping[str, Any]] = {}
+    recorded: dict[str, Mapping[str, Any]] = {}
     for settings in (*saved_settings(config), *origin_settings(config)):
         if CORPORA in settings and settings["training"]["seq_len"] == config.training.seq_len:
-            found = {path: one for path, one in settings[CORPORA].items() if path in paths} | found
-    return found
+            recorded = {path: one for path, one in settings[CORPORA].items() if path in paths} | recorded
+    if config.data.has_optional_sources:
+        return {path: recorded.get(path, _UNSEEN) for path in paths}
+    return {path: {**one, OPTIONAL: False} for path, one in recorded.items() if one["digest"]}
+
+
+def is_optional(known: Identities, path: str) -> bool:
+    return bool(known.get(path, {}).get(OPTIONAL))
 
 
 def added_sources(config: RunConfig, now: Identities) -> list[str]:

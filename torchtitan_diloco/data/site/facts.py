@@ -1,6 +1,5 @@
 """Describe a site's corpora, so that the refusal of an island can name the one that differs, and how."""
 
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -8,17 +7,24 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import corpus_agreement
 from torchtitan_diloco.data.divided.index import is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
+from torchtitan_diloco.data.reading.held_out import run_name
+from torchtitan_diloco.data.reading.samples import Identities, held_out_placement, is_optional
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.spec import CORPUS_FACTS, CorpusFacts
+from torchtitan_diloco.outer.spec import CORPUS_FACTS, OPTIONAL, RUN_NAME, CorpusFacts
 
 
-def described_corpora(config: RunConfig, identities: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+def described_corpora(config: RunConfig, identities: Identities) -> dict[str, Any]:
     """Return the `corpus_agreement` with the facts of each source. Raises KeyError if a source has no identity."""
-    digests = {path: identities[path]["digest"] for path in config.data.paths}
-    settings = corpus_agreement(config, digests.values())
+    seen = {path: identities[path] for path in config.data.paths if identities[path]["digest"]}
+    settings = corpus_agreement(config, (identity["digest"] for identity in seen.values()))
     if config.data.shared:
         settings[CORPUS_FACTS] = {
-            digests[path]: _facts(path, identities[path]["sequences"]) for path in digests
+            identity["digest"]: {
+                **_facts(path, identity["sequences"]),
+                RUN_NAME: run_name(identity, config.data.held_out, held_out_placement(config)),
+                OPTIONAL: is_optional(identities, path),
+            }
+            for path, identity in seen.items()
         }
     return settings
 

@@ -39,7 +39,7 @@ from torchtitan_diloco.net.http.hedging import LINES
 from torchtitan_diloco.net.http.server import http_server
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tokens import RunKey, is_same_proof
-from torchtitan_diloco.outer.history.amendments import amended
+from torchtitan_diloco.outer.history.sources import exemptions
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.util.network import bind, url_of
@@ -172,7 +172,7 @@ class ControlServer:
     async def _get_settings(self, request: Request) -> Response:
         with self._lock:
             states = list(self._shelf.values())
-        changed = sorted(amended(states[-1].amendments)) if states else []
+        changed = sorted(exemptions(states[-1].amendments)) if states else []
         return self._refused(request) or JSONResponse({"settings": self._settings, "amended": changed})
 
     async def _get_defaults(self, request: Request) -> Response:

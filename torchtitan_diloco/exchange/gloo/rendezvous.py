@@ -40,9 +40,10 @@ from torchtitan_diloco.exchange.transport import (
     Waiting,
 )
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.outer.history.amendments import amended, differences, differing_values
+from torchtitan_diloco.outer.history.amendments import differences, differing_values
 from torchtitan_diloco.outer.history.lineage import loses_to, several_ends
 from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, may_bootstrap
+from torchtitan_diloco.outer.history.sources import exemptions
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.spec import describe_differences
 from torchtitan_diloco.outer.state import OuterState
@@ -746,7 +747,9 @@ class Rendezvous:
     def _check_settings(self, peer: Peer, state: OuterState) -> None:
         """Raise UserError if the peer's settings differ. Amended ones may, because the run's values override them."""
         theirs, changed = self._settings_of(peer)
-        if values := differing_values(self._hello.settings, theirs, {*changed, *amended(state.amendments)}):
+        if values := differing_values(
+            self._hello.settings, theirs, {*changed, *exemptions(state.amendments)}
+        ):
             shown = describe_differences(values)
             raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")
 
@@ -758,7 +761,7 @@ class Rendezvous:
     def _is_outvoted(self, founder: Member, peers: View, state: OuterState) -> bool:
         """Whether more initial islands agree with one another than with ``founder``. All islands get the same result."""
         settings = {self._hello.member: self._hello.settings}
-        changed = amended(state.amendments)
+        changed = exemptions(state.amendments)
         for peer in peers:
             if peer.member != self._hello.member:
                 settings[peer.member], theirs = self._settings_of(peer)

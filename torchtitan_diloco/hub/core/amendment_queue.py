@@ -122,6 +122,10 @@ def require_values(request: Mapping[str, Any]) -> None:
             raise ValueError(f"{key} cannot be changed to {value!r:.100}")
 
 
+def _is_part_of(order: Sequence[str], other: Sequence[str]) -> bool:
+    return [name for name in other if name in order] == list(order)
+
+
 def fitted(
     request: Mapping[str, Any], spec: RunSpec, slot: int, clock: SlotClock, agreed: Sequence[Amendment],
     holds: Collection[Mapping[str, str] | None], merged: int, name: str | None = None,
@@ -137,6 +141,8 @@ def fitted(
     if STAGES in request and not spec.settings.get("data.shared"):
         raise ValueError(f"{STAGES}: the run must have [[data.sources]] that all islands share")
     orders = {tuple(each) for each in holds if each is not None}
+    if spec.settings.get("data.shared"):  # an island may lack an optional source
+        orders = {one for one in orders if not any(_is_part_of(one, other) for other in orders - {one})}
     if WEIGHTS in request and len(orders) > 1:
         raise ValueError(
             "--weights: the islands list different [[data.sources]]; run `amend` at the site whose sources the "

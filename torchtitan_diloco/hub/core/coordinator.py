@@ -29,7 +29,8 @@ from torchtitan_diloco.net.hub_commands import AmendmentEntry, run_is_done
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord, key_of_state
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.history.amendments import TOKENS, amended
+from torchtitan_diloco.outer.history.amendments import TOKENS
+from torchtitan_diloco.outer.history.sources import exemptions
 from torchtitan_diloco.outer.outage import ActivityReport
 from torchtitan_diloco.outer.outcome import Cause
 from torchtitan_diloco.outer.quorum import Header, Member
@@ -158,7 +159,7 @@ class Hub:
                 except (ValueError, TypeError, ArithmeticError) as error:
                     raise RequestError("malformed", f"invalid merge settings: {error}") from None
                 self.policy = policy
-        elif why := run.spec.disagreement(spec, amended(run.amendments)):
+        elif why := run.spec.disagreement(spec, exemptions(run.amendments)):
             if run.state is None or not alone:
                 raise RequestError("refused", why)
             state = hello.taken_over(run.spec, run.state, self._recovery.returning, why)

@@ -27,7 +27,6 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.history.lineage import AWAITED, origin_of, require_one_beginning
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.spec import identity_in
 from torchtitan_diloco.outer.state import OuterState, is_over, keeps_own
 from torchtitan_diloco.store.model_record import MAX_PACKED_BYTES, ModelRecord
 from torchtitan_diloco.util.runtime import time
@@ -51,7 +50,7 @@ class RecordUploads:
         member = hello.member
         island = hello.member.island
         is_offered = 0 < hello.record_bytes <= MAX_PACKED_BYTES and self._received.get(island) != member
-        if not (is_offered and self._store.needs_record(identity_in(hello.spec.settings))):
+        if not (is_offered and self._store.needs_record(hello.spec.settings)):
             self._coming.pop(island, None)
             return {}
         if (upload := self.of(member)) is None:

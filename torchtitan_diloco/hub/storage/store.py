@@ -45,7 +45,6 @@ from torchtitan_diloco.net.hub_commands import AmendmentEntry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.registry import MissingPlugin, PluginError
-from torchtitan_diloco.outer.spec import Identity
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.store.folder import DISCARDED, HubPaths
 from torchtitan_diloco.store.hub_state import FORMAT, NewerFormat, current_manifest
@@ -126,8 +125,8 @@ class Store(ABC):
         """Note the run's progress, and return whether the milestones need a save regardless of the save interval."""
         return False
 
-    def needs_record(self, identity: Identity) -> bool:
-        """Whether the milestones lack the model record of this identity."""
+    def needs_record(self, settings: Mapping[str, Any]) -> bool:
+        """Whether the milestones need the model record of an island with these settings."""
         return False
 
     def keep_record(self, record: ModelRecord | None) -> None:  # noqa: B027 - optional
@@ -323,8 +322,8 @@ class FileStore(Store):
                 records[record.slot] = record
         return StoredState(spec, state, sorted(records.values(), key=lambda r: r.slot), residuals, members)
 
-    def needs_record(self, identity: Identity) -> bool:
-        return self._milestones.needs_record(identity)
+    def needs_record(self, settings: Mapping[str, Any]) -> bool:
+        return self._milestones.needs_record(settings)
 
     def keep_record(self, record: ModelRecord | None) -> None:
         self._milestones.record = record

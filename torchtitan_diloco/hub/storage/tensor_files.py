@@ -19,7 +19,7 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import tensor_files
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.history.lineage import first_step
-from torchtitan_diloco.outer.spec import FINGERPRINT, Identity, identity_differences, identity_in
+from torchtitan_diloco.outer.spec import FINGERPRINT, MANIFEST, identity_differences, identity_in
 from torchtitan_diloco.outer.tensor_files import mapped_copy
 from torchtitan_diloco.store.commit_marker import hashed
 from torchtitan_diloco.store.folder import ANY_STEP, DISCARDED, MILESTONES, HubPaths, step_name
@@ -32,7 +32,7 @@ from torchtitan_diloco.store.milestones import (
     read_milestone,
     write_description,
 )
-from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.model_record import CORPORA, ModelRecord
 from torchtitan_diloco.util.files import DIRECT_BYTES, sync, write_whole
 
 logger = logging.getLogger(__name__)
@@ -140,8 +140,12 @@ class HubMilestones:
             with suppress(UserError):  # an island sends it again
                 self.record = ModelRecord.read(newest.path, newest.files, "hub.dir")
 
-    def needs_record(self, identity: Identity) -> bool:
-        return self.record is None or bool(identity_differences(self.record.identity, identity))
+    def needs_record(self, settings: Mapping[str, Any]) -> bool:
+        """Whether an island with these settings has another model than ``record``, or a source that it lacks."""
+        if self.record is None or identity_differences(self.record.identity, identity_in(settings)):
+            return True
+        recorded = {each["digest"] for each in self.record.settings.get(CORPORA, {}).values()}
+        return bool(recorded) and not recorded.issuperset(settings.get(MANIFEST, ()))
 
     def crosses(self, step: int) -> bool:
         """Note the run's progress, and return whether it has entered another interval or gone back. Does no I/O."""

@@ -27,8 +27,8 @@ Phase = Literal[
     "checkpoint write",
 ]
 """The island's activity when a drain is requested: the `phase` field of the `drain` event."""
-UnmergedPhase = Literal["unmerged", "never merged", "all_rejected"]
-"""Takes the place of the phase if the island leaves because its work is not merged."""
+UnmergedPhase = Literal["unmerged", "never merged", "all_rejected", "missing_source"]
+"""Takes the place of the phase if the island leaves because its work is not merged, or would not fit the run."""
 
 
 class DrainFlag:

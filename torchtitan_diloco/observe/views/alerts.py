@@ -31,7 +31,13 @@ from torchtitan_diloco.observe.views.states import (
     state_of,
 )
 from torchtitan_diloco.observe.views.tokens import accounts_of, large_losses
-from torchtitan_diloco.store.events import ALL_REJECTED, MILESTONE_COMMAND, NO_DATA, NOT_JOINED
+from torchtitan_diloco.store.events import (
+    ALL_REJECTED,
+    MILESTONE_COMMAND,
+    MISSING_SOURCE,
+    NO_DATA,
+    NOT_JOINED,
+)
 from torchtitan_diloco.util.units import duration
 
 KINDS = (
@@ -39,6 +45,7 @@ KINDS = (
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "load_step",
     "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
     NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread", "milestone_command", "share", NO_DATA,
+    MISSING_SOURCE,
 )  # fmt: skip
 """The kinds of this package. Plug-ins may raise others."""
 OF_THE_RESULT = (
@@ -298,7 +305,8 @@ def _raised_by_islands(run: Run) -> Iterator[Alert]:
         for kind, text in summary.alerts.items():
             if kind == MILESTONE_COMMAND and summary.absent_publisher in returned:
                 continue  # the island that runs the command has finished since, and reports for itself
-            has_expired = run.islands[island].retired if kind in WHY_AWAY else _is_abandoned(run, island)
+            outlasts_queue = kind in (*WHY_AWAY, MISSING_SOURCE)
+            has_expired = run.islands[island].retired if outlasts_queue else _is_abandoned(run, island)
             yield Alert(kind, f"island {island}: {text}", island, kind not in ONE_OFF and not has_expired)
 
 

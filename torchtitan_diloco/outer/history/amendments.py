@@ -31,6 +31,10 @@ STAGE_SETTINGS = {"weights": WEIGHTS, "lr_scale": LR_SCALE, "sync_every": SYNC_E
 """Key of a stage -> the setting that it amends."""
 FILE_PLAN = "file-plan"
 """The id of the amendment with which a run takes its stages from an island's file."""
+SOURCES = "data.sources.added"
+"""Sources that some sites may lack. See ``outer.history.sources``."""
+FOUND_SOURCE = "source-"
+"""Begins the id of the amendment with which an island identifies such a source."""
 LAST_STEP = "last_step"
 """Not a setting: [the token budget that is spent, the run progress at which the run ends]. See ``outer.budget``."""
 
@@ -54,6 +58,12 @@ def _is_stage(value: Any) -> bool:
     return is_valid and any(value.get("weights", {}).values())
 
 
+def _is_source(value: Any) -> bool:
+    if not (isinstance(value, dict) and value.keys() == {"name", "sequences"}):
+        return False
+    return isinstance(value["name"], str) and _is_count(value["sequences"])
+
+
 def _is_plan(value: Any) -> bool:
     if not (isinstance(value, list) and all(map(_is_stage, value))):
         return False
@@ -70,6 +80,7 @@ AMENDABLE: dict[str, Callable[[Any], bool]] = {
     TOKENS: _is_count,
     LR_SCALE: lambda value: _is_number(value, 0, LARGEST_LR_SCALE) and value > 0,
     STAGES: _is_plan,
+    SOURCES: lambda value: isinstance(value, dict) and all(map(_is_source, value.values())),
 }
 """Amendable setting -> validator of its values."""
 
@@ -136,7 +147,12 @@ def at(amendments: Iterable[Amendment], key: str, founded: Any, slot: int) -> An
 
 def amended(amendments: Iterable[Amendment]) -> set[str]:
     """Return the amended settings that islands need not configure alike, because the run's values apply."""
-    return {key for amendment in amendments for key in amendment.changes} - {TOKENS, STAGES, LAST_STEP}
+    return {key for amendment in amendments for key in amendment.changes} - {
+        TOKENS,
+        STAGES,
+        SOURCES,
+        LAST_STEP,
+    }
 
 
 def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str]) -> list[str]:
@@ -165,8 +181,10 @@ def differing_values(
     if not spec.is_other_function(mine.get(spec.MODEL_OUTPUTS), theirs.get(spec.MODEL_OUTPUTS)):
         keys.discard(spec.MODEL_OUTPUTS)
     values = {key: (mine.get(key), theirs.get(key)) for key in keys}
-    if spec.MANIFEST in values:
-        values[spec.MANIFEST] = spec.unmatched_corpora(mine, theirs), spec.unmatched_corpora(theirs, mine)
+    if values.pop(spec.MANIFEST, None):
+        unmatched = spec.unmatched_corpora(mine, theirs, but), spec.unmatched_corpora(theirs, mine, but)
+        if any(unmatched):
+            values[spec.MANIFEST] = unmatched
     my_model = identity_in(mine)
     their_model = identity_in(theirs)
     for name in identity_differences(my_model, their_model):

@@ -14,6 +14,7 @@ from torchtitan_diloco.outer.budget import AgreedBudget, Budget, Budgets, budget
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
     LR_SCALE,
+    SOURCES,
     STAGES,
     SYNC_EVERY,
     TOKENS,
@@ -23,7 +24,9 @@ from torchtitan_diloco.outer.history.amendments import (
     at,
     check,
 )
+from torchtitan_diloco.outer.history.sources import run_names
 from torchtitan_diloco.outer.history.stages import (
+    by_run_name,
     describe_plan,
     is_stage,
     latest_stages,
@@ -59,6 +62,10 @@ def describe_request(request: Request) -> str:
 def describe_value(key: str, value: Any) -> str:
     if key == STAGES:
         return describe_plan(value)
+    if key == SOURCES:
+        return (
+            ", ".join(f"{name} ({each['sequences']:,} sequences)" for name, each in value.items()) or "none"
+        )
     return str(list(value.values()) if isinstance(value, dict) else value)
 
 
@@ -72,6 +79,8 @@ def settings_in_effect(
     values = {
         key: at(amendments, key, value, slot) for key, value in {**NOT_CONFIGURED, **configured}.items()
     }
+    if isinstance(values[WEIGHTS], dict):  # an island without a source has kept its name in the stage
+        values[WEIGHTS] = by_run_name(values[WEIGHTS], run_names(amendments))
     if configured.get(TOKENS):
         values[TOKENS] = Budget(configured[TOKENS]).in_effect(amendments).tokens
     elif TOKENS in configured:
@@ -182,7 +191,7 @@ def changes_of(
     wanted = request if name is None else still_wanted(name, request, agreed)
     if request and not wanted:
         raise ValueError(f"{describe_request(request)}: {REPLACED}")
-    unset: dict[str, Any] = {TOKENS: 0, STAGES: []}  # until the run adopts them
+    unset: dict[str, Any] = {TOKENS: 0, STAGES: [], SOURCES: {}}  # until the run adopts them
     in_file = {key: configured(key) for key in (wanted.keys() & AMENDABLE.keys()) - {*unset, *NOT_CONFIGURED}}
     before = settings_in_effect(in_file | unset, agreed, slot)
     pairs = {}

@@ -94,6 +94,11 @@ def due_stages(plan: Plan, amendments: Sequence[Amendment], merged: int, inherit
     ]
 
 
+def later_stages(plan: Plan, amendments: Sequence[Amendment], inherited: int = 0) -> Plan:
+    """Return the stages that the run has yet to adopt. See `due_stages`."""
+    return due_stages(plan, amendments, plan[-1]["at_tokens"], inherited) if plan else []
+
+
 def stage_request(stage: PlannedStage, sources: Mapping[str, str]) -> dict[str, Any]:
     """Return the settings of a stage. ``sources`` maps the names in an island's file to those in the run."""
     given: Mapping[str, Any] = stage

@@ -68,7 +68,7 @@ class DiLoCo(OuterLoop):
         if self.syncs.pace:
             step = self._make_room_for_step(self.syncs.pace, step)
         step = self._wait_for_shards(step)
-        loop.data.weigh(loop.live_config.weights(loop.next_slot))
+        loop.follow_weights(step)
         # A spent token budget ends the run, whichever step this island has reached.
         if loop.budget and loop.complete():
             loop.drop_unmerged_steps()

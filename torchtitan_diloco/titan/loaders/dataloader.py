@@ -12,13 +12,15 @@ import tyro
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.config.stages import source_names
+from torchtitan_diloco.config.stages import source_names, stage_names
+from torchtitan_diloco.data.auditing.history import source_of
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.divided.parts import DividedCorpus
 from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
-from torchtitan_diloco.data.reading.samples import Placement, reopen, require_embeddings
+from torchtitan_diloco.data.reading.listed import ListedSource
+from torchtitan_diloco.data.reading.samples import Placement, StandIn, is_optional, reopen, require_embeddings
 from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
 from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
@@ -100,23 +102,31 @@ class CorpusDataLoader(BaseDataLoader):
                 f"not {type(tokenizer).__name__}"
             )
         self._config = config
+        self.tables: list[DataSource] = []
+        """The file's table for each of ``sources``. Both omit the optional sources that the site has never had."""
         self.samples: list[Samples] = []
-        sizes = []
+        self._without_files: set[str] = set()
+        self._sizes: dict[str, int] = {}  # the sequences of each whole corpus, by path
         for source in config.sources:
             whole = reopen(source, folder, seq_len, config.known)
-            sizes.append(len(whole))
+            if isinstance(whole, StandIn):
+                self._without_files.add(source.path)
+                if not len(whole):
+                    continue
+            self._sizes[source.path] = len(whole)
             require_embeddings(
                 whole, source.path, size=config.model_vocab_size, written=config.vocab_size_is_written
             )
+            self.tables.append(source)
             self.samples.append(split(whole, config.held_out, config.held_out_from)[0])
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
-        self.tables = config.sources
-        """The file's table for each of ``sources``."""
-        weighted = zip(config.sources, self.samples, weights_of(config.sources, sizes), strict=True)
+        weights = weights_of(self.tables, list(self._sizes.values()))
+        weighted = zip(self.tables, self.samples, weights, strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
-        _check_names(config.sources, self.sources)
+        _check_names(self.tables, self.sources)
+        self._by_path = {table.path: source for table, source in zip(self.tables, self.sources, strict=True)}
         self._first = dp_rank * local_batch_size
         self._count = local_batch_size
         self.walk = Walk(self.sources, self.batch_size, phase=config.island_id)
@@ -146,15 +156,32 @@ class CorpusDataLoader(BaseDataLoader):
     def weigh(self, weights: Mapping[str, float]) -> None:
         """Use these mixture weights from the next batch on. Omitted sources use their configured weight."""
         self.walk.weigh(weights)
-        self.leases.weigh(weights)
+        # The island reads on without a source only if the user has asked for that. See ``semi_sync.data.missing``.
+        unreadable = {source.name: 0.0 for source in self.listed() if not source.has_files}
+        self.leases.weigh({**weights, **unreadable})
         self._amended = weights
         self._is_reported = False
 
+    def listed(self) -> list[ListedSource]:
+        """Describe all of the file's sources, in its order."""
+        paths = [table.path for table in self._config.sources]
+        return [
+            ListedSource(
+                path=path,
+                stage_name=stage_name,
+                name=self._by_path[path].name if path in self._by_path else "",
+                sequences=self._sizes.get(path, 0),
+                has_files=path not in self._without_files,
+                is_optional=is_optional(self._config.known, path),
+            )
+            for path, stage_name in zip(paths, stage_names(paths), strict=True)
+        ]
+
     def mixture(self) -> dict[str, float]:
         """Return the current weight of each source, by its name in validations."""
-        names = source_names([source.path for source in self._config.sources])
-        weights = [self._amended.get(source.name, source.weight) for source in self.sources]
-        return dict(zip(names, weights, strict=True))
+        paths = [table.path for table in self._config.sources]
+        weights = {path: self._amended.get(one.name, one.weight) for path, one in self._by_path.items()}
+        return {name: weights.get(path, 0.0) for name, path in zip(source_names(paths), paths, strict=True)}
 
     def _report_mixture(self) -> None:
         if not self._is_reported and len(self.sources) > 1:
@@ -171,7 +198,7 @@ class CorpusDataLoader(BaseDataLoader):
 
     def describe(self) -> dict[str, Any]:
         """Return the metadata that the ledger needs to map positions to samples."""
-        tables = zip(self.sources, self._config.sources, strict=True)
+        tables = zip(self.sources, self.tables, strict=True)
         sources = {source.name: source.describe(table.path) for source, table in tables}
         return {"seed": self._config.seed, "sources": sources, "held_out_from": self._config.held_out_from}
 
@@ -194,6 +221,10 @@ class CorpusDataLoader(BaseDataLoader):
         # A branch hands the positions of other islands' sources to the outer state, and with leases they stay in the walk.
         for name in check_streams(positions, self.sources):
             del positions[name]
+        # The next job may lack an optional source. Its leases have the positions.
+        for path, source in self._by_path.items():
+            if is_optional(config.known, path):
+                positions = {name: at for name, at in positions.items() if source_of(name) != source.name}
         return {"positions": json.dumps(positions), "seed": config.seed, "shards": config.shards}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:

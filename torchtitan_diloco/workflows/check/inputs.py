@@ -10,11 +10,12 @@ from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.warnings import HOLD_OUT, NOT_HELD_OUT
 from torchtitan_diloco.data.divided.index import PARTS, is_divided, part_folder
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest, verify_sizes
+from torchtitan_diloco.data.reading.checks import optional_source_warning
 from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.store.migrations.chat import EARLIER
@@ -35,6 +36,8 @@ def absent_paths(config: RunConfig) -> Iterator[Finding]:
         yield Finding(str(e), FETCH if config.model.hf_assets_repo else _BRING)
     yield from absent_sources(config)
     for i, source in enumerate(config.data.sources):
+        if warning := optional_source_warning(config, i):
+            yield warning
         if source.weight and os.path.isfile(Path(source.path, FILE_NAME)):
             try:
                 verify_sizes(source.path, setting=f"data.sources[{i}].path")
@@ -56,12 +59,17 @@ def absent_sources(config: RunConfig) -> Iterator[Finding]:
             source.weight and _absent(source.path)
         ):  # the run's checkpoints may stand in for one without weight
             continue
-        made_from = source.prepare_from
-        found = made_from.startswith(("bundled:", "hf:")) or any(glob.iglob(made_from, recursive=True))
-        if not made_from:
+        if not source.prepare_from:
             yield from _absent_corpus(source.path, f"data.sources[{i}].path")
-        elif not found and _absent(made_from):
-            yield Finding(f'data.sources[{i}].prepare_from: "{made_from}" does not exist', _BRING)
+        elif lacks_input(source):
+            yield Finding(f'data.sources[{i}].prepare_from: "{source.prepare_from}" does not exist', _BRING)
+
+
+def lacks_input(source: DataSource) -> bool:
+    """Return whether a source's ``prepare_from`` names nothing that this machine has or can download."""
+    made_from = source.prepare_from
+    found = made_from.startswith(("bundled:", "hf:")) or any(glob.iglob(made_from, recursive=True))
+    return not found and _absent(made_from)
 
 
 def _absent_corpus(path: str, key: str) -> Iterator[Finding]:

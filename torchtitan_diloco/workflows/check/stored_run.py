@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,7 @@ from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.stages import plan_of, tables_of
+from torchtitan_diloco.config.stages import plan_of, stage_names, tables_of
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint
 from torchtitan_diloco.config.validation.consistency import (
     agreed_settings,
@@ -32,17 +33,24 @@ from torchtitan_diloco.config.validation.consistency import (
 )
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.manifest import load_manifest
-from torchtitan_diloco.data.reading.held_out import split
+from torchtitan_diloco.data.reading.held_out import run_name, split
+from torchtitan_diloco.data.reading.listed import (
+    REMEDY,
+    ListedSource,
+    missing_sources,
+    names_in_run,
+    optional_identities,
+)
 from torchtitan_diloco.data.reading.samples import (
-    CORPORA,
     Identities,
     Placement,
-    Retired,
+    StandIn,
     held_out_placement,
+    is_optional,
     is_verified,
     open_samples,
     recorded_placement,
-    retired_sources,
+    spare_sources,
 )
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import Source
@@ -66,11 +74,11 @@ from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
     LR_SCALE,
+    SOURCES,
     STAGES,
     TOKENS,
     WEIGHTS,
     Amendment,
-    amended,
     differences,
 )
 from torchtitan_diloco.outer.history.in_effect import (
@@ -80,13 +88,19 @@ from torchtitan_diloco.outer.history.in_effect import (
     settings_in_effect,
     with_pending,
 )
-from torchtitan_diloco.outer.history.stages import describe_plan, is_stage
+from torchtitan_diloco.outer.history.sources import Added, added_sources, exemptions
+from torchtitan_diloco.outer.history.stages import (
+    by_run_name,
+    describe_plan,
+    is_stage,
+    later_stages,
+)
 from torchtitan_diloco.outer.samples.leases import ELASTIC
-from torchtitan_diloco.outer.spec import CORPUS_FACTS, MANIFEST
+from torchtitan_diloco.outer.spec import CORPUS_FACTS, MANIFEST, OPTIONAL
 from torchtitan_diloco.store.amendment_requests import asked
 from torchtitan_diloco.store.folder import HubPaths, StepPaths
 from torchtitan_diloco.store.hub_state import stored_manifest
-from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.store.model_record import CORPORA, ModelRecord
 from torchtitan_diloco.store.rollbacks import newest_request, read_snapshot
 from torchtitan_diloco.workflows.check.hub_defaults import can_ask
 from torchtitan_diloco.workflows.check.model import blank_model
@@ -104,7 +118,7 @@ Described = Mapping[str, Any]
 Requests = dict[str, dict[str, Any]]
 """The changes that each requested amendment makes, by its id."""
 
-_AMENDABLE_KEYS = [key for key in AMENDABLE if key not in NOT_CONFIGURED]
+_AMENDABLE_KEYS = [key for key in AMENDABLE if key not in (*NOT_CONFIGURED, SOURCES)]
 """The amendable settings that have a key in the file."""
 
 
@@ -115,14 +129,14 @@ class Amended:
     Attributes:
         adopted: Those of the hub's state, or else of the island's checkpoint.
         pending: The requests that wait at the island or at the hub, by id.
-        names: The run's names for the file's sources. If they are unknown, amended weights are taken in their order.
+        sources: Those of the file. If they are unknown, amended weights are taken in their order.
         may_be_behind: Whether another site may have amended the run since. No finding is then an error.
     """
 
     config: RunConfig
     adopted: Sequence[Amendment]
     pending: Mapping[str, Request]
-    names: Sequence[str] = ()
+    sources: Sequence[ListedSource] = ()
     may_be_behind: bool = False
 
     @property
@@ -136,8 +150,10 @@ class Amended:
         weights = values[WEIGHTS]
         if isinstance(weights, dict):
             weights = list(weights.values())
-            if self.names:
-                weights = list(map(values[WEIGHTS].get, self.names, configured))
+            if self.sources:
+                names = names_in_run(self.sources, self._amendments)
+                own = [names[source.stage_name] for source in self.sources]
+                weights = list(map(by_run_name(values[WEIGHTS], names).get, own, configured))
         return values | {WEIGHTS: weights if len(weights) == len(configured) else configured}
 
     def as_config(self) -> RunConfig:
@@ -182,6 +198,22 @@ class Amended:
         if in_effect[LR_SCALE] != 1 and not self._is_staged(LR_SCALE):
             scaled = f"optimizer.lr: `amend --lr-scale` multiplies it by {in_effect[LR_SCALE]:g}"
             yield Finding(scaled, severity="note")
+        yield from self._missing_sources()
+
+    def _missing_sources(self) -> Iterator[Finding]:
+        """Warn of the sources that the run reads now or in a later stage, and that the site lacks."""
+        if not (self.sources and self.config.data.shared):
+            return
+        values = settings_in_effect({STAGES: plan_of(self.config)}, self._amendments)
+        mixtures = [stage["weights"] for stage in later_stages(values[STAGES], self._amendments)]
+        if isinstance(values[WEIGHTS], dict):
+            mixtures.append(values[WEIGHTS])
+        added = added_sources(self._amendments)
+        reasons = [why for weights in mixtures for why in missing_sources(weights, self.sources, added)]
+        for why in dict.fromkeys(reasons):
+            yield Finding(
+                f"data.sources: the island stops when the run reads a source that it lacks: {why}", REMEDY
+            )
 
     def _is_staged(self, key: str) -> bool:
         """Whether a stage has given a setting its value in effect."""
@@ -222,11 +254,11 @@ def _in_file(config: RunConfig) -> dict[str, Any]:
 
 
 def _is_same(key: str, one: Any, other: Any) -> bool:
-    """Compare two values of a setting. Weights count only in proportion."""
+    """Compare two values of a setting. Weights count only in proportion, and an appended source's as 0 before."""
     if key != WEIGHTS:
         return bool(one == other)
-    scaled = ((a * sum(other), b * sum(one)) for a, b in zip(one, other, strict=False))
-    return len(one) == len(other) and all(math.isclose(*pair) for pair in scaled)
+    scaled = ((a * sum(other), b * sum(one)) for a, b in zip_longest(one, other, fillvalue=0))
+    return all(math.isclose(*pair) for pair in scaled)
 
 
 def _shown(key: str, value: Any) -> str:
@@ -343,10 +375,31 @@ def _amended(
         undone = {each.id for each in adopted}
         pending = {name: request for name, request in pending.items() if name not in undone}
         adopted = agreed_in(rollback.outer)
-    sources = _sources(config, corpora, held_out_placement(config)) if corpora else []
-    names = [source.name for source in sources] if len(sources) == len(config.data.sources) else []
+    sources = _listed(config, corpora) if corpora.keys() >= set(config.data.paths) else []
     may_be_behind = len(config.island_ids) > 1 and not _is_of_run(hub, config)
-    return Amended(config, adopted, pending, names, may_be_behind)
+    return Amended(config, adopted, pending, sources, may_be_behind)
+
+
+def _listed(config: RunConfig, corpora: Identities) -> list[ListedSource]:
+    """Describe the file's sources that are among the ``corpora``. Other checks judge whether their files are here."""
+    paths = config.data.paths
+    return [
+        ListedSource(
+            path=path,
+            stage_name=stage_name,
+            name=run_name(corpora[path], config.data.held_out, held_out_placement(config)),
+            sequences=corpora[path]["sequences"],
+            is_optional=is_optional(corpora, path),
+        )
+        for path, stage_name in zip(paths, stage_names(paths), strict=True)
+        if path in corpora
+    ]
+
+
+def staged_sources(config: RunConfig) -> Added:
+    """Identify the optional sources to which the file's stages give weight, as far as they are verified here."""
+    seen = [source for source in _listed(config, _corpora(config)) if source.name]
+    return optional_identities(seen, [stage["weights"] for stage in plan_of(config)])
 
 
 def _marked_requests(config: RunConfig) -> Requests:
@@ -371,7 +424,10 @@ def _corpora(config: RunConfig) -> Identities:
                     config.training.seq_len,
                 )
                 found[source.path] = {"digest": samples.digest, "sequences": len(samples)}
-    return {**found, **retired_sources(config)}
+    spare = spare_sources(config)
+    for path, identity in spare.items():  # a job takes the files of an optional source, whatever they are
+        found[path] = {**identity, **found.get(path, {})} if is_optional(spare, path) else identity
+    return found
 
 
 def _shared_settings(config: RunConfig) -> dict[str, Any]:
@@ -396,17 +452,33 @@ def _hub_findings(
 ) -> Iterator[Finding]:
     theirs = hub["terms"]["settings"]
     mine = {**{key: value for key, value in theirs.items() if not must_agree(key)}, **known}
-    if config.data.shared and len(mine.get(MANIFEST, ())) != len(config.data.sources):
-        # The corpora differ, whatever their digests.
-        digests = {facts["path"]: digest for digest, facts in theirs.get(CORPUS_FACTS, {}).items()}
-        mine[MANIFEST] = [digests.get(path, path) for path in config.data.paths]
-        mine[CORPUS_FACTS] = {path: {"path": path} for path in config.data.paths}
     amendments = agreed_in(hub["state"])
-    changed = differences(mine, theirs, amended(amendments))
+    if config.data.shared and MANIFEST not in known:
+        mine |= _corpora_by_path(config, theirs, len(settings_in_effect({}, amendments)[WEIGHTS]))
+    changed = differences(mine, theirs, exemptions(amendments))
     if COUNT in changed and counts_tables(resolved):
         yield _added_table(theirs[COUNT], mine[COUNT])
     elif changed:
-        yield _hub_verdict(config, hub, mine, amended(amendments))
+        yield _hub_verdict(config, hub, mine, exemptions(amendments))
+
+
+def _corpora_by_path(config: RunConfig, theirs: Settings, weighed: int) -> Settings:
+    """Stand in for the digests of sources that are not here. Nothing if the run may have the same sources.
+
+    ``weighed`` is the number of sources in the amended weights, which include those that were added.
+    """
+    facts = theirs.get(CORPUS_FACTS, {})
+    digests = theirs.get(MANIFEST, ())
+    fewest = sum(not facts.get(digest, {}).get(OPTIONAL) for digest in digests)
+    weighted = sum(bool(source.weight) for source in config.data.sources)
+    if fewest <= len(config.data.sources) and weighted <= max(len(digests), weighed):
+        return {}
+    # The corpora differ, whatever their digests.
+    by_path = {each["path"]: digest for digest, each in facts.items()}
+    return {
+        MANIFEST: [by_path.get(path, path) for path in config.data.paths],
+        CORPUS_FACTS: {one.path: {"path": one.path, OPTIONAL: not one.weight} for one in config.data.sources},
+    }
 
 
 def _hub_verdict(config: RunConfig, hub: Described, mine: Settings, exempt: Collection[str]) -> Finding:
@@ -457,11 +529,12 @@ def _checkpoint_findings(
     amendments = agreed_in(description["outer"]) if "outer" in description else ()
     if CORPORA in record.settings and "dataloader" not in config.checkpoint.exclude_from_loading:
         yield from _data_findings(config, before, record.settings, corpora)
-    changed = differences(mine, theirs, amended(amendments))
+    changed = differences(mine, theirs, exemptions(amendments))
     _require_same_layout(config, folder, record, description, changed)
     if has_hub:
         return
-    if config.data.shared and len(config.data.sources) > len(before.data.sources):
+    required = [path for path in config.data.paths if not is_optional(corpora, path)]
+    if config.data.shared and len(required) > len(before.data.sources):
         changed.append("data.sources")
     if COUNT in changed and counts_tables(resolved):
         yield _added_table(theirs[COUNT], mine[COUNT])
@@ -484,7 +557,8 @@ def _data_findings(
                 "a run resumes only on the same tokens (docs/guides/data.md#change-the-data-of-a-run)",
             )
             return
-    earlier = _sources(before, saved[CORPORA], recorded_placement(saved))
+    required = {path: one for path, one in saved[CORPORA].items() if not one.get(OPTIONAL)}
+    earlier = _sources(before, required, recorded_placement(saved))
     streams = [stream for source in earlier for stream in source.streams]
     require_same_corpora(streams, _sources(config, here, held_out_placement(config)))
 
@@ -493,12 +567,12 @@ def _sources(config: RunConfig, corpora: Identities, placement: Placement) -> li
     """Return the known sources under the names that the data loader gives them."""
 
     def cut(table: DataSource) -> Source:
-        whole = Retired(table.path, corpora[table.path]["digest"], corpora[table.path]["sequences"])
+        whole = StandIn(table.path, corpora[table.path]["digest"], corpora[table.path]["sequences"])
         samples, _ = split(whole, config.data.held_out, placement)
         shards = SHARDS if table.has_parts else config.data.shards
         return Source.cut(samples.digest, len(samples), shards=shards, seed=config.data.seed)
 
-    return [cut(table) for table in config.data.sources if table.path in corpora]
+    return [cut(table) for table in config.data.sources if corpora.get(table.path, {}).get("digest")]
 
 
 def _require_same_layout(

@@ -17,7 +17,7 @@ from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
-from torchtitan_diloco.data.reading.samples import CORPORA, recorded_placement
+from torchtitan_diloco.data.reading.samples import recorded_placement
 from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
@@ -26,6 +26,7 @@ from torchtitan_diloco.observe.scores import Score, mixture_score
 from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.branch_point import BranchPoint, Stored
+from torchtitan_diloco.store.model_record import CORPORA
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.model.scoring import Scorer

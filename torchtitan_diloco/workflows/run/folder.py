@@ -48,6 +48,12 @@ class DataIdentity:
     """Digest of each source's manifest, in order."""
     tokenizer: str | None = None
     """Its SHA-256 (config.tokenizer.tokenizer_digest)."""
+    optional: list[str] = field(default_factory=list)
+    """Those of ``manifests`` that may come and go, since the file has never given their sources weight."""
+
+    def compared_with(self, other: "DataIdentity") -> list[str]:
+        """Return the manifests without the optional ones that ``other`` lacks."""
+        return [each for each in self.manifests if each in other.manifests or each not in self.optional]
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +129,12 @@ class RunFolder:
         budget = max(budgets)[1] if budgets else None
         try:
             run = json.loads(self._paths.launch_record.read_text(encoding="utf-8"))
-            data = DataIdentity(manifests=list(run["digests"]["data"]), tokenizer=run["digests"]["tokenizer"])
+            digests = run["digests"]
+            data = DataIdentity(
+                manifests=list(digests["data"]),
+                tokenizer=digests["tokenizer"],
+                optional=list(digests.get("optional_data", ())),
+            )
             run_id, created = str(run["run_id"]), str(run["created"])
             if begun or config.is_file():
                 return PreviousRun(run_id, created, config, data, states, begun, frozenset(amended), budget)
@@ -287,6 +298,7 @@ def run_record(
         "digests": {
             "config": hashlib.sha256(config_text.encode()).hexdigest(),
             "data": data.manifests,
+            "optional_data": data.optional,
             "tokenizer": data.tokenizer,
         },
     }
@@ -390,7 +402,7 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool, unstored: Colle
 
 def require_same_data(earlier: PreviousRun, data: DataIdentity) -> None:
     """Raise UserError where a run would continue on another corpus than it began with."""
-    if earlier.data is not None and earlier.data.manifests != data.manifests:
+    if earlier.data is not None and earlier.data.compared_with(data) != data.compared_with(earlier.data):
         raise UserError(
             f"data.sources: the run in {earlier.config_file.parent} was trained on other sequences (manifest digests "
             f"{_short(earlier.data.manifests)}, now {_short(data.manifests)}); restore that corpus, give --fresh to "

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import tomli
 import tomli_w
@@ -134,23 +134,30 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
         UserError: A source is invalid.
     """
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
-    from torchtitan_diloco.data.reading.samples import identities, open_sources, require_embeddings
+    from torchtitan_diloco.data.reading.samples import (
+        identities,
+        is_optional,
+        open_sources,
+        require_embeddings,
+    )
 
     tokenizer = run_tokenizer_digest(config)
-    manifests: dict[str, str] = {}  # path -> digest
+    corpora: dict[str, dict[str, Any]] = {}  # the identities by path
     for number in ranks:
         view = for_island(config, number)
         require_supported(view)
         by_path = open_sources(view)
-        samples = [by_path[source.path] for source in view.data.sources]
-        manifests |= {source.path: s.digest for source, s in zip(view.data.sources, samples, strict=True)}
-        for source, opened in zip(view.data.sources, samples, strict=True):
+        known = identities(view, by_path)
+        corpora |= known
+        for path, opened in by_path.items():
             # Check only an explicit size: the default would need TorchTitan, which takes seconds to import.
-            require_embeddings(opened, source.path, size=view.model.vocab_size, written=True)
+            require_embeddings(opened, path, size=view.model.vocab_size, written=True)
         if view.validation.enable and (held_out := HeldOutSet.of(view)):
-            held_out.known = identities(by_path)
+            held_out.known = known
             held_out.open(view.model.hf_assets_path, view.training.seq_len)
-    return DataIdentity(manifests=list(manifests.values()), tokenizer=tokenizer)
+    digests = {path: identity["digest"] for path, identity in corpora.items() if identity["digest"]}
+    optional = [digest for path, digest in digests.items() if is_optional(corpora, path)]
+    return DataIdentity(manifests=list(digests.values()), tokenizer=tokenizer, optional=optional)
 
 
 class RunHooks(Protocol):

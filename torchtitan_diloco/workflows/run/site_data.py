@@ -11,8 +11,8 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.divided.index import COMMON, load_division
-from torchtitan_diloco.data.reading.checks import is_retired, unverified_corpora
-from torchtitan_diloco.data.reading.samples import Retired, is_new, open_sources, require_share
+from torchtitan_diloco.data.reading.checks import is_retired, is_spare, unverified_corpora
+from torchtitan_diloco.data.reading.samples import StandIn, is_new, open_sources, require_share
 from torchtitan_diloco.data.site.building import Builder
 from torchtitan_diloco.data.site.download import Report, download_assets
 from torchtitan_diloco.data.site.progress import is_unprepared
@@ -20,7 +20,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.samples.assignment import compact, expand
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.check.inputs import absent_sources
+from torchtitan_diloco.workflows.check.inputs import absent_sources, lacks_input
 
 
 class SiteData:
@@ -42,10 +42,15 @@ class SiteData:
         # The path of a corpus may depend on the tokenizer.
         self._resolved = load_again(resolved, resolved.defaults)
         self.config = config = for_island(self._resolved.config, island)
-        self._sources = [source for source in config.data.sources if not is_retired(config, source)]
+        self._sources = [source for source in config.data.sources if not self._is_left_out(source)]
         self._builder = replace(
             builder(config.model.hf_assets_path, config.training.seq_len), accepts_copies=not is_new(config)
         )
+
+    def _is_left_out(self, source: DataSource) -> bool:
+        """Return whether a source is retired, or optional and its input has yet to arrive."""
+        is_awaited = source.prepare_from and is_spare(self.config, source) and lacks_input(source)
+        return bool(is_awaited) or is_retired(self.config, source)
 
     def is_ready(self) -> bool:
         """Return whether nothing is left that takes long."""
@@ -69,7 +74,7 @@ class SiteData:
         findings.require_no_errors(findings.check(self._resolved, findings.AFTER_PREPARING, island=island))
         with suppress(OSError, UserError):  # the island's folder may be on other nodes only
             IslandPaths(island_folder(self.config)).preparing.unlink()
-        return {path: samples.digest for path, samples in opened.items() if not isinstance(samples, Retired)}
+        return {path: samples.digest for path, samples in opened.items() if not isinstance(samples, StandIn)}
 
     def _own_work(self) -> Iterator[DataSource]:
         """Yield the sources, or the pieces of their shares, with which this task of a Slurm array begins."""

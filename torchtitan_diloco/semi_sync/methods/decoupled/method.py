@@ -128,7 +128,7 @@ class Decoupled(OuterLoop):
         self._waits = plan.waits
         loop.next_slot = plan.next_slot
         loop.follow_run(plan.amendments, plan.merged)
-        loop.data.weigh(loop.live_config.weights(loop.next_slot))
+        loop.follow_weights(plan.step)
         self._awaited &= set(plan.in_flight)
         self._in_flight = {index: self._in_flight[index] for index in plan.in_flight}
 

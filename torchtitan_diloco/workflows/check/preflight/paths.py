@@ -92,13 +92,15 @@ def _corpus(config: RunConfig, number: int) -> Probe:
         from torchtitan_diloco.data.divided.parts import checked_parts
         from torchtitan_diloco.data.manifest import verify_sizes
         from torchtitan_diloco.data.preparing.sources import check_fits
-        from torchtitan_diloco.data.reading.checks import is_retired
+        from torchtitan_diloco.data.reading.checks import is_spare, optional_source_warning
         from torchtitan_diloco.data.site.progress import is_unprepared
         from torchtitan_diloco.data.tokens.listing import reads_token_files
         from torchtitan_diloco.data.tokens.source import TokenSource
 
-        if is_retired(config, source):
-            return [probe.row("ok", "its weight is 0, so its files are not needed")]
+        if warning := optional_source_warning(config, number):
+            return [probe.row("warn", warning.message, warning.remedy)]
+        if is_spare(config, source):
+            return [probe.row("ok", "its weight is 0, so a job can start without its files")]
         if is_unprepared(source):
             seen = f"the first job prepares it from {source.prepare_from}, while its GPUs wait"
             return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` first")]
