@@ -1,4 +1,4 @@
-"""Two real sites train through three stages, while they join late, roll back, wait in the queue and overtake each other."""
+"""Two real sites train through three stages, with a late join, a rollback, queues, an added source and an overtaking."""
 
 import signal
 import tomllib
@@ -23,10 +23,10 @@ from torchtitan_diloco.observe.views.status import run_status
 BATCH = 8
 STEP = BATCH * 64  # tokens
 WAIT_S = 300
-FIRST = {"web": 0.75, "code": 0.25, "math": 0.0}
-SECOND = {"at_tokens": 80 * STEP, "weights": {"web": 0.4, "code": 0.6, "math": 0.0}}
+FIRST = {"web": 0.75, "code": 0.25}
+SECOND = {"at_tokens": 80 * STEP, "weights": {"web": 0.4, "code": 0.6}}
 THIRD = {"weights": {"web": 0.0, "code": 0.3, "math": 0.7}, "lr_scale": 0.5, "sync_every": 8}
-MANUAL = {"web": 0.9, "code": 0.1, "math": 0.0}
+MANUAL = {"web": 0.9, "code": 0.1}
 
 
 class Sites:
@@ -79,7 +79,7 @@ class Sites:
 
 
 def settings_in(root: Path) -> dict[str, Any]:
-    for name in FIRST:
+    for name in THIRD["weights"]:
         text = root / f"{name}.txt"
         text.write_text("\n\n".join(f"The {name} had {n} sons. " * 40 for n in range(2500)))
         prepare([text], "bundled:bpe2048", 64, root / name)
@@ -141,7 +141,11 @@ def test_two_sites_finish_three_stages(path, tmp_path, capsys):
         sites.await_tokens(0, sites.merged(0) + 80 * STEP)
         sites.reach_walltime(0)
 
-        # Only the second site's file gets the third stage. With a Lighthouse, that site is behind, and overtakes.
+        # Both files get a source, and only the second site's gets the third stage.
+        # With a Lighthouse, that site is behind, and overtakes.
+        settings["data"]["sources"].append({"path": str(tmp_path / "math"), "weight": 0})
+        settings["stages"] = [SECOND | {"weights": SECOND["weights"] | {"math": 0}}]
+        sites.write(0)
         third = THIRD | {"at_tokens": sites.merged(0) + 10 * STEP}
         settings["stages"].append(third)
         file = str(sites.write(1))
