@@ -2,9 +2,10 @@
 
 import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
+from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
@@ -35,6 +36,7 @@ from torchtitan_diloco.outer.history.rollback import Rollback, is_undone
 from torchtitan_diloco.outer.history.sources import source_requests
 from torchtitan_diloco.outer.history.stages import (
     Plan,
+    PlannedStage,
     by_run_name,
     describe_plan,
     describe_stage,
@@ -142,32 +144,41 @@ class LiveConfig:
         found |= source_requests(self.agreed, optional_identities(self._stages.sources, mixtures))
         stages: dict[str, Changes] = {}
         if clock.budget and clock.steps == ENDLESS:  # the final slots have no steps after them
-            for stage in due_stages(self._plan, self.agreed, merged, inherited):
-                name = stage_id(stage)
-                request = stage_request(stage, self._run_names)
-                try:
-                    stages[name] = fit(request, agreed=self.agreed)
-                except (
-                    ValueError
-                ) as error:  # only the sync interval can be refused, and the mixture must not wait for it
-                    self._refuse(name, f"the stage {describe_stage(stage)} keeps the sync interval: {error}")
-                    del request[SYNC_EVERY]
-                    stages[name] = fit(request, agreed=self.agreed)
+            due = due_stages(self._plan, self.agreed, merged, inherited)
+            stages = {stage_id(stage): self._stage_changes(stage, fit) for stage in due}
         found |= stages
-        if self._trace.folder is None:
-            return found
-        known = {amendment.id for amendment in self.agreed} | self._refused
-        with_stages = adopt(self.agreed, stages, slot)
-        for name, request in asked(self._trace.folder).items():
-            if name in known or self._is_outdated(name, request, with_stages):
+        if (folder := self._trace.folder) is not None:
+            found |= self._manual_changes(folder, adopt(self.agreed, stages, slot), fit)
+            note_offered(folder.parent, found.keys(), self.generation)
+        return found
+
+    def _stage_changes(self, stage: PlannedStage, fit: Callable[..., Changes]) -> Changes:
+        request = stage_request(stage, self._run_names)
+        try:
+            return fit(request, agreed=self.agreed)
+        except ValueError as error:
+            # Only the sync interval can be refused, and the mixture must not wait for it.
+            self._refuse(
+                stage_id(stage), f"the stage {describe_stage(stage)} keeps the sync interval: {error}"
+            )
+            del request[SYNC_EVERY]
+            return fit(request, agreed=self.agreed)
+
+    def _manual_changes(
+        self, folder: Path, agreed: Sequence[Amendment], fit: Callable[..., Changes]
+    ) -> dict[str, Changes]:
+        """Return the requests of `amend` that wait in the island's folder. ``agreed`` includes the due stages."""
+        found = {}
+        known = {amendment.id for amendment in agreed} | self._refused
+        for name, request in asked(folder).items():
+            if name in known or self._is_outdated(name, request, agreed):
                 continue
             try:
-                found[name] = fit(request, agreed=with_stages, name=name)
+                found[name] = fit(request, agreed=agreed, name=name)
             except ValueError as error:
                 with contextlib.suppress(OSError):  # at worst it is rejected again after a restart
-                    take_back(self._trace.folder.parent, name)
+                    take_back(folder.parent, name)
                 self._refuse(name, str(error))
-        note_offered(self._trace.folder.parent, found.keys(), self.generation)
         return found
 
     def _is_outdated(self, name: str, request: Request, agreed: Sequence[Amendment]) -> bool:
