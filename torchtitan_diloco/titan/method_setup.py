@@ -14,7 +14,8 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.semi_sync import merge_weight
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.data.auditing.ledger import Ledger
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.data.reading.listed import ListedSource
+from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.gossip.remote import open_mailbox
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
@@ -109,7 +110,7 @@ def build_setup(
         has_hub=built_in and transport.uses_hub,
         tokens=config.token_budget,
         stages=config.stage_plan,
-        sources=feed.listed() if feed else (),
+        sources=_listed_sources(feed, group) if feed else (),
         cooldown_start=config.cooldown_start,
         checkpoints=Path(trainer.checkpointer.folder) if config.checkpoint.enable else None,
         site=site_name(config),
@@ -128,6 +129,17 @@ def build_setup(
             state_renewal(trainer),
         ),
     )
+
+
+def _listed_sources(feed: CorpusDataLoader, group: IslandGroup) -> list[ListedSource]:
+    """Return the island's sources. Call on all ranks. Raises Absent if only some of them could open one of weight 0."""
+    listed = feed.listed()
+    if feed.has_spare_sources and group.any(listed != group.broadcast(listed)):
+        raise Absent(
+            "data.sources: the island's ranks have found different files for a source of weight 0; put it on a file "
+            "system that all nodes see, and let its copy finish"
+        )
+    return listed
 
 
 def _exchanged_parameters(trainer: Trainer, group: IslandGroup, masters: MasterCopies) -> IslandParameters:

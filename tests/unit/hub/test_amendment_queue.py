@@ -191,3 +191,11 @@ def test_the_alert_names_each_dropped_request_and_survives_a_kill(tmp_path):
 def test_malformed_stages_are_refused(plan):
     with pytest.raises(RequestError, match="stages cannot be changed to"):
         request(a_hub(), {"stages": plan})
+
+
+def test_weights_follow_the_longest_list_if_an_island_lacks_an_optional_source():
+    talkers = a_run(hub := a_hub())
+    hub.run.spec = replace(hub.run.spec, settings={**hub.run.spec.settings, "data.shared": True})
+    request(hub, {WEIGHTS: [3, 1]})
+    commit_with(hub, talkers, 0, holds=[dict.fromkeys(order, "0-9") for order in ("b", "ba")])
+    assert at(hub.run.amendments, WEIGHTS, {}, 2) == {"b": 3, "a": 1}

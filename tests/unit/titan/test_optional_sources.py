@@ -1,6 +1,7 @@
 """Sources of weight 0 whose files come later, with the real trainer."""
 
 import json
+import os
 import shutil
 from pathlib import Path
 from unittest import mock
@@ -8,12 +9,13 @@ from unittest import mock
 import pytest
 
 from harness.events import events
-from tests.helpers import held_out_run, islands, tiny
+from tests.helpers import forked_ranks, held_out_run, islands, tiny
 from tests.helpers.divided_corpora import command, prepare_share, write_token_files
 from tests.helpers.held_out_run import evaluate, validations
 from tests.helpers.token_files import documents_of, write_tokens
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.store.events import MISSING_SOURCE
 
@@ -157,3 +159,31 @@ def test_a_divided_source_is_appended_with_the_share_of_the_site(capsys):
     assert train() == (MISSING_SOURCE, 8)
     prepare_share(Path("tokens"), Path("math"), "0-49", 16)
     assert train() == ("done", 12) and consumed() == {"web": 16, "math": 8}
+
+
+def train_in(*, folders: list[str]) -> str:
+    """Train with each rank in one of the ``folders``, and return any error. A case of ``forked_ranks``."""
+    os.chdir(folders[int(os.environ["RANK"])])
+    try:
+        held_out_run.train(run=f"{folders[0]}/run", overrides=[f"--job.dump_folder={folders[0]}"])
+    except Absent as error:
+        return str(error)
+    return ""
+
+
+def test_all_ranks_stop_together_and_none_trains_without_a_source_that_the_others_have(tmp_path):
+    write(20, with_stage(8))
+    shutil.copytree("web", "node/web")
+
+    def job(*folders: Path) -> list[str]:
+        case = {
+            "size": 2,
+            "call": "tests.unit.titan.test_optional_sources:train_in",
+            "folders": list(map(str, folders)),
+        }
+        forked_ranks.run_cases(tmp_path, {"job": case})
+        return forked_ranks.facts(tmp_path, "job")
+
+    assert job(tmp_path, tmp_path) == ["", ""] and consumed() == {"web": 24}
+    bring_math()
+    assert all("different files" in error for error in job(tmp_path, tmp_path / "node"))

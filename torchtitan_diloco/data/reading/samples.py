@@ -111,7 +111,10 @@ def _open_optional(config: RunConfig, source: DataSource, recorded: Mapping[str,
 def open_optional(config: RunConfig, source: DataSource, recorded_digest: str) -> Samples:
     """Open an optional source. Raises UserError, also for suspect files unless an earlier job has taken them."""
     require_share(source)
-    samples = _open_for_run(config, source, {})
+    if recorded_digest:
+        samples = _open_for_run(config, source, {})
+    else:  # its input is judged as that of a new run
+        samples = open_samples(source, config.model.hf_assets_path, config.training.seq_len)
     if samples.digest != recorded_digest and (suspicions := getattr(samples, "suspicions", "")):
         raise UserError(suspicions)
     return samples

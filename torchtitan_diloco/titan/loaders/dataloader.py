@@ -162,6 +162,11 @@ class CorpusDataLoader(BaseDataLoader):
         self._amended = weights
         self._is_reported = False
 
+    @property
+    def has_spare_sources(self) -> bool:
+        """Whether the file has a source of weight 0, which a rank may have failed to open."""
+        return not all(table.weight for table in self._config.sources)
+
     def listed(self) -> list[ListedSource]:
         """Describe all of the file's sources, in its order."""
         paths = [table.path for table in self._config.sources]

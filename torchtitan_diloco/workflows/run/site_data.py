@@ -12,7 +12,7 @@ from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.divided.index import COMMON, load_division
 from torchtitan_diloco.data.reading.checks import is_retired, is_spare, unverified_corpora
-from torchtitan_diloco.data.reading.samples import StandIn, is_new, open_sources, require_share
+from torchtitan_diloco.data.reading.samples import StandIn, is_new, open_sources, require_share, spare_sources
 from torchtitan_diloco.data.site.building import Builder
 from torchtitan_diloco.data.site.download import Report, download_assets
 from torchtitan_diloco.data.site.progress import is_unprepared
@@ -43,9 +43,12 @@ class SiteData:
         self._resolved = load_again(resolved, resolved.defaults)
         self.config = config = for_island(self._resolved.config, island)
         self._sources = [source for source in config.data.sources if not self._is_left_out(source)]
-        self._builder = replace(
-            builder(config.model.hf_assets_path, config.training.seq_len), accepts_copies=not is_new(config)
-        )
+        self._builder = builder(config.model.hf_assets_path, config.training.seq_len)
+
+    def _builder_for(self, source: DataSource) -> Builder:
+        """Equal input files pass only for a source that the run has already had here, as after a purge."""
+        is_unseen = spare_sources(self.config).get(source.path, {}).get("digest") == ""
+        return replace(self._builder, accepts_copies=not (is_unseen or is_new(self.config)))
 
     def _is_left_out(self, source: DataSource) -> bool:
         """Return whether a source is retired, or optional and its input has yet to arrive."""
@@ -68,7 +71,7 @@ class SiteData:
         unprepared = list(filter(is_unprepared, self._sources))
         # Each task of an array goes on to all that is left, so any task's success means that the data is ready.
         for source in (*self._own_work(), *unprepared):
-            self._builder.build(source)
+            self._builder_for(source).build(source)
         opened = open_sources(self.config)
         island = self.config.island.id
         findings.require_no_errors(findings.check(self._resolved, findings.AFTER_PREPARING, island=island))
@@ -85,7 +88,7 @@ class SiteData:
             if not is_unprepared(source):
                 continue
             if source.has_parts:
-                self._builder.ensure_index(source)
+                self._builder_for(source).ensure_index(source)
                 percentiles = expand(source.share)
                 own = percentiles[len(percentiles) * task // tasks : len(percentiles) * (task + 1) // tasks]
                 if load_division(source.path).held(compact(own)) != [COMMON]:
