@@ -104,7 +104,9 @@ def _open_optional(config: RunConfig, source: DataSource, recorded: Mapping[str,
         return open_optional(config, table, recorded["digest"])
     except UserError as error:
         if _is_first_rank():
-            logger.warning("%s cannot be read, so this job ends once it gets weight: %s", source.path, error)
+            logger.warning(
+                "%s cannot be read, so the island stops once it gets weight: %s", source.path, error
+            )
         return StandIn(source.path, recorded["digest"], recorded["sequences"])
 
 
