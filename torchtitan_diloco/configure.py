@@ -294,7 +294,7 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
     from torchtitan_diloco.data.tokens.listing import only_token_files
 
     sections = ("model", "training", "data", "validation", "semi_sync", "lr_scheduler")
-    settings = {
+    settings: dict[str, Any] = {
         "pretokenized": only_token_files(config),
         BOS: trains_with_bos(config),
         "job": {"base": config.job.base},
