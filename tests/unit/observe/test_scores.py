@@ -3,6 +3,7 @@
 import json
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -13,6 +14,7 @@ from tests.helpers.timeouts import until
 from tests.unit.hub.test_reports import TOKENS, running_hub
 from tests.unit.store.test_lost_histories import Loser
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.cli import publish as publish_command
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.hub import reports
@@ -91,6 +93,18 @@ def test_the_views_show_them_against_the_merged_tokens(island):
     (chart,) = (panel for panel in dashboard(run)["panels"] if panel["title"] == "Score: acc")
     assert list(zip(chart["data"][0]["x"], chart["data"][0]["y"], strict=True)) == expected
     assert drawn(island.place.parent) == expected
+
+
+def test_publish_brings_scores_without_a_trainer(tmp_path, monkeypatch):
+    """It is what the Slurm job after the run's end executes."""
+    (tmp_path / "run").mkdir()
+    site = Island(tmp_path / "run")
+    EventLog(0).start().join().train(40).write(site.run)
+    monkeypatch.setattr(publish_command, "stop_requests", lambda: SimpleNamespace(count=0))
+    settings = [f"--job.dump_folder={tmp_path}", "--job.name=run", "--metrics.enable_tensorboard=true"]
+    command = ["--milestones.command", json.dumps(["sh", "-c", BY_STEP])]
+    assert dispatch(["publish", str(site.run / "config.toml"), *settings, *command]) == 0
+    assert site.shown() == [40] and drawn(site.place.parent) == [(40, 40.0)]
 
 
 def test_an_overtaking_discards_them_before_the_next_milestone(island):
