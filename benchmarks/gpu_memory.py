@@ -31,7 +31,8 @@ from torchtitan_diloco.workflows.plan.resources import tensor_memory
 
 RECIPES = Path(__file__).parents[1] / "train_configs"
 SETTINGS = (
-    "--island.id=0 --model.hf_assets_path=bundled:bpe2048 --data.sources=[] --metrics.enable_tensorboard=false "
+    "--island.id=0 --model.hf_assets_path=bundled:bpe2048 --data.sources=[] --stages=[] "
+    "--metrics.enable_tensorboard=false "
     "--compile.enable=false --training.mixed_precision_param=bfloat16 "
     "--data.assignment=shards --data.held_out=0 --validation.enable=false --training.global_batch_size=-1"
 )

@@ -45,7 +45,7 @@ COUNTED = ((IslandGroup, "any"), (IslandGroup, "broadcast"), (IslandGroup, "all_
 def write_file(ranks: int) -> None:
     """Write the recipe, changed only as this module's docstring says."""
     tables = tomllib.loads(RECIPE.read_text())
-    del tables["islands"], tables["milestones"]
+    del tables["islands"], tables["milestones"], tables["stages"]
     for name in ("compile", "validation", "checkpoint"):
         tables[name] = {"enable": False}
     tables["model"] |= MODEL | {"hf_assets_path": "bundled:bpe2048", "vocab_size": 2048}

@@ -33,12 +33,19 @@ def with_settings(base: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[
 
 
 def recipe_tables(file: Path) -> dict[str, Any]:
-    """Return the tables of a recipe, with the defaults that depend on its settings written out."""
+    """Return the tables of a recipe, with the defaults that depend on its settings written out.
+
+    Its callers make short runs on one corpus, so the stages, the further sources and the exports are left out.
+    """
     resolved = load_config(file, defaults=RunDefaults())
     schema = RunConfig()
     unset = {key: get(resolved.config, key) for key in sorted(KEYS - resolved.written)}
     values = {key: value for key, value in unset.items() if value != get(schema, key)}
-    return with_settings(tomllib.loads(file.read_text()), values)
+    tables = with_settings(tomllib.loads(file.read_text()), values)
+    tables.get("milestones", {}).pop("export", None)
+    if tables.pop("stages", None):
+        del tables["data"]["sources"][1:]
+    return tables
 
 
 def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = None) -> RunConfig:

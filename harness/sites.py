@@ -20,6 +20,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.outer.history.stages import Plan
 from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches, Parts
@@ -109,6 +110,7 @@ class Site:
     done: bool = False
     has_no_data: bool = False
     tokens: int | None = None
+    stages: Plan = field(default_factory=list)
     begun: int | None = None
     weights_at: tuple[int, ...] = ()
     hangs_until: float = 0.0
@@ -142,6 +144,8 @@ class Site:
             data |= {"losses": learner, "rollback_rewarm_steps": DEFAULT_STEPS}
         if self.tokens:
             data["tokens"] = self.tokens
+        if self.stages:
+            data |= {"stages": self.stages, "stage_names": [source.name for source in learner.sources]}
         setup = setup_of(
             self.config, self.steps, number, learner.replica, self.folder, incarnation=f"job{self.jobs}",
             make_transport=self.make_transport, sync_every=self.island.own_sync_every, **data,

@@ -28,6 +28,10 @@ class LeasedFeed:
     def assign(self, positions: Mapping[str, int]) -> None:
         self.walk.assign(positions)
 
+    def weigh(self, weights: Mapping[str, float]) -> None:
+        self.walk.weigh(weights)
+        self.leases.weigh(weights)
+
     def describe(self) -> dict[str, Any]:
         sources = {s.name: s.describe(s.name) for s in self.sources}
         return {"seed": 0, "sources": sources}

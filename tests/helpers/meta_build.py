@@ -22,6 +22,7 @@ WORLD = 64
 WITHOUT_INPUTS = [
     "--model.hf_assets_path=bundled:bpe2048",
     "--data.sources=[]",
+    "--stages=[]",
     "--data.assignment=shards",
     "--data.held_out=0",
     "--validation.enable=false",

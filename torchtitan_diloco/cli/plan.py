@@ -36,7 +36,7 @@ from torchtitan_diloco.workflows.plan.scenario import (
     has_stated_size,
     measured_paces,
 )
-from torchtitan_diloco.workflows.plan.shares import epoch_warnings, source_uses
+from torchtitan_diloco.workflows.plan.shares import epoch_warnings, planned_mixtures, source_uses
 from torchtitan_diloco.workflows.plan.storage import (
     propose_shares,
     quota_warnings,
@@ -159,6 +159,7 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     plan = estimate(scenario)
     validator = Validator(options.file, overrides, config)
     advice = recommend(replace(scenario, implied=validator.implied), validator.accepts)
+    plan.stages.extend(planned_mixtures(scenario.islands[0].config) if config.stages else ())
     plan.sources.extend(source_uses(config, {island.id: island.tokens for island in plan.islands}))
     stored = storage(scenario, plan)
     plan.warnings.extend(quota_warnings(scenario, plan, stored, resolved.written_paths))

@@ -1,9 +1,8 @@
-"""The [[stages]] of a configuration: their rules, and their weights in the order of the sources."""
+"""The [[stages]] of a configuration: their rules, and the plan that they describe."""
 
 import json
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import StageTable
@@ -18,32 +17,6 @@ from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 _FILE_ENDING = re.compile(r"(/\*+)*(\.(bin|idx|ds|npy))?$")
 _GENERATED_ENDING = re.compile(r"(\.auto-[0-9a-f]{8}|\.with-bos|\.cut)+/*$")
 """What `tokenizer.rename_corpora` sets."""
-
-
-@dataclass(frozen=True, slots=True)
-class Stage:
-    """A part of a run, which begins when ``at_tokens`` are merged.
-
-    Attributes:
-        weights: One for each of the island's sources, in their order.
-        lr_scale: None = unchanged, as for ``sync_every``.
-    """
-
-    at_tokens: int
-    weights: tuple[float, ...]
-    lr_scale: float | None = None
-    sync_every: int | None = None
-
-
-def stages_of(config: RunConfig) -> list[Stage]:
-    """Return the stages of one island's valid configuration, in order. Before the first, the sources' own weights apply."""
-    names = stage_names(config.data.paths)
-    stages = []
-    for table in config.stages:
-        given = _weights_by_name(table)
-        weights = tuple(given[name] for name in names)
-        stages.append(Stage(table.at_tokens, weights, table.lr_scale, table.sync_every))
-    return stages
 
 
 def plan_of(config: RunConfig) -> Plan:

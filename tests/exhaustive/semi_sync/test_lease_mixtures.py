@@ -86,3 +86,29 @@ def test_no_alert_comes_if_all_shares_end_together(fleet_of):
     fleet.add(1, sources=share(4, 5, 6, 7))
     fleet.run()
     assert not alerts(fleet, 0) and not alerts(fleet, 1)
+
+
+def staged_alerts(fleet_of, at_tokens, stored_of_b):
+    """Return the alerts of an island that reads 2/5 of 800 samples: from "a", of which it stores 200, and then from "b"."""
+    fleet = fleet_of(2, 160, sync_every=4, overlap=0)
+    for island, part_of in enumerate([lambda count: PARTS[:count], lambda count: PARTS[count:]]):
+        a = source("a", 800).stored_as(tuple(part_of(2)))
+        b = source("b", 800, weight=0).stored_as(tuple(part_of(stored_of_b)))
+        site = fleet.add(island, sources=[a, b], batch_size=2 + island)
+        site.tokens = 800
+        site.stages = [{"at_tokens": at_tokens, "weights": {b.name: 1.0}}]
+    fleet.run()
+    assert not alerts(fleet, 1)
+    return alerts(fleet, 0)
+
+
+@pytest.mark.slow
+def test_an_alert_comes_before_the_stage_that_needs_a_larger_share(fleet_of):
+    first = staged_alerts(fleet_of, at_tokens=440, stored_of_b=1)[0]
+    needed = re.match(r"0% of its share of b+ is read, .* needs (\d+)%", first)[1]
+    assert int(needed) == pytest.approx(144, abs=15)
+
+
+@pytest.mark.slow
+def test_no_alert_comes_for_a_share_that_lasts_until_its_source_is_dropped(fleet_of):
+    assert not staged_alerts(fleet_of, at_tokens=400, stored_of_b=3)

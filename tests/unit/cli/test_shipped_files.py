@@ -20,7 +20,9 @@ FILES = {
         if language == "toml"
     },
 }
-USER_SUPPLIED = re.compile(r'folder "(assets/hf/|\S*data/corpus-)\S+" does not exist|is a placeholder')
+USER_SUPPLIED = re.compile(
+    r'folder "(assets/hf/|\S*data/)\S+" does not exist|/math does not exist|is a placeholder'
+)
 """The tokenizer, the corpus and the hub's host of the large recipes."""
 LONG_INTERVALS = ("llama3_8b", "14b_three_islands")
 """The released recipes whose interval gets a note. docs/reference/running.md gives the reason."""

@@ -23,6 +23,8 @@ from torchtitan_diloco.workflows.init import text
 WITH_API = RELEASES[5:]
 FROZEN = RELEASES[6:]
 """Four recipes still changed from 0.6.0 to 0.7.0."""
+STAGED = ("14b_decoupled", "14b_three_islands")
+"""These have three sources and stages since 1.0. Their jobs read the copies that `hub init` has made for the sites."""
 
 
 @pytest.fixture(autouse=True)
@@ -73,6 +75,10 @@ def changes(file: Path, *, has_begun: bool) -> list[str]:
     defaults = begun_with(file)
     now = compared(init.RECIPES / file.name, defaults if has_begun else None)
     changed = differences(compared(file, defaults), now, ())
+    if file.stem in STAGED:
+        changed = [
+            key for key in changed if not key.partition(": ")[2].startswith(("data.sources", "stages"))
+        ]
     # The recipes' texts are not code, so the default of format does not affect them.
     return [key for key in changed if not key.endswith((".bos", ".format"))]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml
-from torchtitan_diloco.config.stages import Stage, stages_of
+from torchtitan_diloco.config.stages import plan_of
 
 RUN = """
 [training]
@@ -32,9 +32,12 @@ def written(folder: Path, text: str) -> Path:
     return file
 
 
-def test_stages_have_tokens_and_weights_in_the_order_of_the_sources(tmp_path: Path) -> None:
+def test_stages_have_tokens_and_weights_by_the_names_of_the_sources(tmp_path: Path) -> None:
     config = load_config(written(tmp_path, RUN)).config
-    assert stages_of(config) == [Stage(8 * 10**9, (3, 1)), Stage(10**10, (0, 0.5), 0.8, 40)]
+    assert plan_of(config) == [
+        {"at_tokens": 8 * 10**9, "weights": {"web": 3, "code": 1}},
+        {"at_tokens": 10**10, "weights": {"code": 0.5}, "lr_scale": 0.8, "sync_every": 40},
+    ]
     assert load_config(written(tmp_path, to_toml(config))).config.stages == config.stages
 
 

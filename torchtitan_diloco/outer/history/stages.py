@@ -8,6 +8,8 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, NotRequired, TypedDict
 
 from torchtitan_diloco.outer.history.amendments import (
@@ -110,6 +112,34 @@ def stage_request(stage: PlannedStage, sources: Mapping[str, str]) -> dict[str, 
 def by_run_name(weights: Mapping[str, float], sources: Mapping[str, str]) -> dict[str, float]:
     """Rename the ``sources`` among the weights. Another source keeps its name, which an island that has it translates."""
     return {sources.get(name, name): weight for name, weight in weights.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class Mixture:
+    """The part of a run between two counts of merged tokens, and each source's share of its samples."""
+
+    begin: int
+    end: int
+    shares: dict[str, float]
+
+
+def mixtures(plan: Plan, weights: Mapping[str, float], begin: int, end: int) -> list[Mixture]:
+    """Divide the tokens from ``begin``, where the ``weights`` apply, to ``end`` among the stages that lie between."""
+    ahead = [stage for stage in plan if begin < stage["at_tokens"] < end]
+    bounds = pairwise([begin, *(stage["at_tokens"] for stage in ahead), end])
+    found = []
+    for (first, last), given in zip(bounds, [weights, *(stage["weights"] for stage in ahead)], strict=True):
+        total = sum(given.values()) or 1.0
+        found.append(Mixture(first, last, {name: weight / total for name, weight in given.items()}))
+    return found
+
+
+def mean_share(parts: Sequence[Mixture], source: str) -> float:
+    """Return a source's share of all tokens of some `mixtures`."""
+    if len(parts) == 1:  # which may have no tokens
+        return parts[0].shares.get(source, 0.0)
+    tokens = sum((part.end - part.begin) * part.shares.get(source, 0.0) for part in parts)
+    return tokens / (parts[-1].end - parts[0].begin)
 
 
 def describe_weights(weights: Mapping[str, float]) -> str:

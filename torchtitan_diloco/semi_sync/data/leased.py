@@ -8,6 +8,15 @@ from torchtitan_diloco.data.reading.walk import LeaseWalk, Spans
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.history.amendments import WEIGHTS, history
+from torchtitan_diloco.outer.history.stages import (
+    Mixture,
+    by_run_name,
+    due_stages,
+    mean_share,
+    mixtures,
+    plan_in_effect,
+)
 from torchtitan_diloco.outer.samples.leases import FULL, Pool, parse_name
 from torchtitan_diloco.outer.samples.places import Block
 from torchtitan_diloco.outer.state import OuterState
@@ -35,7 +44,9 @@ _TOKENS = "/tokens"  # the key of the merged tokens among those of the sources, 
 
 SHARE_ALERT = "share"
 MIN_SHARE_READ = 0.5
-"""The part of a share that must be read before its pace is trusted."""
+"""The part of a share that must be read, or of the island's part of the run that must be over, before a pace is trusted."""
+MIN_SHARE_BEGUN = 0.1
+"""Below this part of its share, a source takes its pace from the one that has had the most weight."""
 CORPUS_LAG = 0.9
 """The whole corpus has text to offer if it is read less than this many times as far as the share."""
 
@@ -136,11 +147,14 @@ class LeaseTerm:
 class ShareWatch:
     """Raises an alert before an island has read all that its site stores of a corpus, while other text is unread.
 
-    It extrapolates the use of each divided source to the end of the run. Only the gateway's training thread uses it.
+    It extrapolates the use of each divided source to the end of the run, by the weights of the stages. Only the gateway's
+    training thread uses it.
 
     Attributes:
         begun: The run's progress at the island's first header, and the samples of each share that were read by then.
             The pace since then includes the site's time in the queue, but not that before it joined.
+        offered: The progress at the latest header, and the progress since ``begun`` weighted by each source's share of
+            the mixture. The island reads a source in proportion to that.
     """
 
     def __init__(self, sources: Sequence[Source], paths: Mapping[str, str], trace: Trace) -> None:
@@ -154,26 +168,59 @@ class ShareWatch:
         self._trace = trace
         self._short: list[str] = []
         self.begun: dict[str, tuple[float, int]] = {}
+        self.offered: dict[str, tuple[float, float]] = {}
 
-    def observe(self, pools: Mapping[str, Pool], masks: Mapping[str, int], progress: float) -> None:
-        """Raise or clear the alert. ``progress`` is the finished part of the run, from 0 to 1."""
-        short = {}
+    def observe(
+        self,
+        pools: Mapping[str, Pool],
+        masks: Mapping[str, int],
+        progress: float,
+        ahead: Sequence[Mixture],
+    ) -> None:
+        """Raise or clear the alert.
+
+        Args:
+            progress: The finished part of the run, from 0 to 1.
+            ahead: The present mixture, and those of the later stages.
+        """
+        used = {}
+        paces = {}  # the samples that the island reads for each unit of ``offered``
         for source, size in self._sizes.items():
             pool = pools[source]
             blocks = pool.consumed().blocks(Block(masks[source], 0))
             read = sum(pool.layout.size(block) for block in blocks if block.mask)
-            since, before = self.begun.get(source, (progress, read))
-            if progress <= since:  # also after a rollback or a higher budget
-                self.begun[source] = progress, read
+            used[source] = read / size
+            if offered := self._offer(source, progress, read, ahead[0].shares.get(source, 0.0)):
+                paces[source] = (read - self.begun[source][1]) / offered
+        short = {}
+        for source, size in self._sizes.items() if paces else ():
+            since = self.begun[source][0]
+            if used[source] < MIN_SHARE_READ and progress - since < MIN_SHARE_READ * (1 - since):
                 continue
-            used = read / size
-            at_end = used + (read - before) / size * (1 - progress) / (progress - since)
-            overall = pool.count_consumed() / pool.layout.samples
-            if used >= MIN_SHARE_READ and at_end > 1 and overall < CORPUS_LAG * min(used, 1):
+            # A source that a later stage brings in has no pace of its own yet.
+            has_pace = source in paces and used[source] >= MIN_SHARE_BEGUN
+            model = source if has_pace else max(paces, key=lambda name: self.offered[name][1])
+            at_end = used[source] + paces[model] * mean_share(ahead, source) * (1 - progress) / size
+            overall = pools[model].count_consumed() / pools[model].layout.samples
+            if at_end > 1 and overall < CORPUS_LAG * min(used[model], 1):
                 short[source] = (
-                    f"{used:.0%} of its share of {self._paths[source]} is read, and at this pace it needs "
+                    f"{used[source]:.0%} of its share of {self._paths[source]} is read, and at this pace it needs "
                     f"{at_end:.0%} of that share"
                 )
+        self._report(short)
+
+    def _offer(self, source: str, progress: float, read: int, share: float) -> float:
+        """Update ``begun`` and ``offered``, and return the latter's sum."""
+        since, _ = self.begun.get(source, (progress, read))
+        latest, offered = self.offered.get(source, (since, 0.0))
+        offered = max(0.0, offered + share * (progress - latest))
+        if progress <= since:  # also after a rollback or a higher budget
+            self.begun[source] = progress, read
+            offered = 0.0
+        self.offered[source] = progress, offered
+        return offered
+
+    def _report(self, short: Mapping[str, str]) -> None:
         if list(short) != self._short:
             self._short = list(short)
             remedy = (
@@ -245,6 +292,8 @@ class LeasedData(DataAssignment):
         self._trains_during_slots = hub_clock or config.overlap > 0
         paths = {name: about["path"] for name, about in feed.describe()["sources"].items()}
         self._watch = ShareWatch(self._walk.sources, paths, setup.trace)
+        self._stages = setup.stages
+        self._run_names = dict(zip(setup.stage_names, paths, strict=False))
         tape = config.decoupled.replay
         self.has_bounded_leases = not tape or has_bounded_leases(tape, setup.island)
         self._stops: dict[str, int] = {}
@@ -380,11 +429,24 @@ class LeasedData(DataAssignment):
         request = self._holder.request(outer, self._spans(), wanted)
         if self._trains_during_slots:
             self._holder.expect_grants(outer, request, self._unread())
-        self._watch.observe(self._holder.pools(outer), self._holder.masks, _progress(outer))
+        self._watch.observe(
+            self._holder.pools(outer), self._holder.masks, _progress(outer), self._ahead(outer)
+        )
         fields = super().header(outer)
         # A restart may have moved a position back to the end of its lease.
         skipped = {name: min(end, fields["positions"][name]) for name, end in fields["skipped"].items()}
         return fields | {"skipped": skipped, "guest": not self.is_secure(outer), "lease": request}
+
+    def _ahead(self, outer: OuterState) -> list[Mixture]:
+        """Return the mixtures of the rest of the run, by the run's names of the sources."""
+        stages = plan_in_effect(outer.amendments, self._stages)
+        plan = [each | {"weights": by_run_name(each["weights"], self._run_names)} for each in stages]
+        budget = AgreedBudget.of(outer.amendments).tokens
+        # The island reads by a stage's weights only some slots after its threshold.
+        weights = history(outer.amendments, WEIGHTS, {})[-1][1] or self._walk.shares()
+        for stage in due_stages(stages, outer.amendments, outer.merged_tokens, outer.inherited_tokens):
+            weights = by_run_name(stage["weights"], self._run_names)
+        return mixtures(plan, weights, outer.merged_tokens, budget)
 
     def _bound_term(self, outer: OuterState, fragment: int, per_interval: int) -> int:
         """Choose the term of the next request, for an island that reads ``per_interval`` samples in a sync interval."""
@@ -407,6 +469,7 @@ class LeasedData(DataAssignment):
             "per_step": self._per_step,
             "pace": self._term.state(),
             "shares": self._watch.begun,
+            "offered": self._watch.offered,
             **self._holder.state(),
         }
         return super().state() | {"leases": leases}
@@ -422,6 +485,7 @@ class LeasedData(DataAssignment):
         if "pace" in leases:  # since 0.8.0
             self._term.restore(leases["pace"])
         self._watch.begun = dict(leases.get("shares", {}))
+        self._watch.offered = dict(leases.get("offered", {}))
         self._per_step = int(leases["per_step"])
         spans = {name: (int(position), int(stop)) for name, (position, stop) in leases["spans"]}
         self._assign_spans(spans)

@@ -162,7 +162,8 @@ class Amended:
         values = self.in_effect()
         config.training.tokens = config.training.tokens and values[TOKENS]
         config.stages = tables_of(values[STAGES], config)
-        if values[WEIGHTS] != estimated_weights(config):
+        # Once a stage has begun, the weights in effect are not those with which the run began.
+        if values[WEIGHTS] != estimated_weights(config) and not any(map(is_stage, self._amendments)):
             for source, weight in zip(config.data.sources, values[WEIGHTS], strict=True):
                 source.weight = weight
         return config

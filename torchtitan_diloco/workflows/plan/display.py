@@ -13,7 +13,7 @@ from torchtitan_diloco.workflows.plan.estimate import Estimate
 from torchtitan_diloco.workflows.plan.failures import Availability
 from torchtitan_diloco.workflows.plan.recommend import Recommendation
 from torchtitan_diloco.workflows.plan.resources import Bytes
-from torchtitan_diloco.workflows.plan.shares import Batch, Share, source_lines
+from torchtitan_diloco.workflows.plan.shares import Batch, Share, source_lines, stage_lines
 
 
 def show_plan(plan: Estimate, advice: Recommendation, console: Console, storage: Sequence[str] = ()) -> None:
@@ -69,6 +69,7 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console, storage:
         *storage,
         *_gpu_lines(plan),
         *share_lines(plan.shares),
+        *stage_lines(plan.stages),
         *source_lines(plan.sources),
         *(f"warning: {warning}" for warning in plan.warnings),
         f"\nRecommended: {settings}",

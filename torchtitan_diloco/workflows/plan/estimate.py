@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from torchtitan_diloco.config.traits import transport_traits
+from torchtitan_diloco.outer.history.stages import Mixture
 from torchtitan_diloco.outer.registry import MERGE, OUTER, SHIPPED, WIRE_SETTINGS
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.util.units import duration, size
@@ -98,6 +99,8 @@ class Estimate:
     hub_core_s: float = 0.0
     """The hub's CPU time per sync interval, on all threads together."""
     shares: list[Share] = field(default_factory=list)
+    stages: list[Mixture] = field(default_factory=list)
+    """The first mixture of the sources, and that of each later stage."""
     sources: list[SourceUse] = field(default_factory=list)
     save_rate: float = 0.0
     """Assumed bytes per second of a save."""

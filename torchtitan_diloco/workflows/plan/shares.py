@@ -13,9 +13,14 @@ from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.schema.semi_sync import merge_weight
-from torchtitan_diloco.config.stages import source_names
-from torchtitan_diloco.data.reading.source_weights import stored_sequences, weights_if_known, weights_of
+from torchtitan_diloco.config.stages import plan_of, source_names, stage_names
+from torchtitan_diloco.data.reading.source_weights import (
+    estimated_weights,
+    stored_sequences,
+    weights_if_known,
+)
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.outer.history.stages import Mixture, describe_weights, mean_share, mixtures
 from torchtitan_diloco.outer.quorum import low_weight_warning, weights
 from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.slurm.job import Job
@@ -120,6 +125,31 @@ def recommend_batches(scenario: Scenario) -> list[Batch]:
     return batches
 
 
+def planned_mixtures(config: RunConfig) -> list[Mixture]:
+    """Return the mixture with which an island's run begins, and that of each stage."""
+    training = config.training
+    end = training.tokens or 0
+    begin = end - training.cooldown_tokens if end and training.cooldown_tokens else 0
+    weights = estimated_weights(config)
+    # An island whose sources all have weight 0 reads them equally.
+    named = zip(
+        stage_names(config.data.paths), weights if any(weights) else [1.0] * len(weights), strict=True
+    )
+    return mixtures(plan_of(config), dict(named), begin, end)
+
+
+def source_shares(config: RunConfig) -> list[float]:
+    """Return each source's share of an island's tokens over the whole run."""
+    parts = planned_mixtures(config)
+    return [mean_share(parts, name) for name in stage_names(config.data.paths)]
+
+
+def stage_lines(parts: Sequence[Mixture]) -> Iterator[str]:
+    for number, part in enumerate(parts if len(parts) > 1 else (), 1):
+        shares = describe_weights({name: share for name, share in part.shares.items() if share})
+        yield f"Stage {number}: {part.end - part.begin:,} tokens from {part.begin:,} on; {shares}"
+
+
 @dataclass(frozen=True, slots=True)
 class SourceUse:
     """A run's use of one source.
@@ -155,8 +185,6 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
     ]
     if not views:
         return []
-    from torchtitan_diloco.data.reading.streams import shares_of
-
     paths = {path for view, _ in views for path in view.data.paths}
     sequences = {path: stored_sequences(path, config.training.seq_len) for path in paths}
     are_weights_known = True
@@ -167,9 +195,8 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
         names = source_names(view.data.paths)
         if config.data.shared and len(names) == len(first) and set(names) != set(first):
             names = first  # the same corpora under other names
-        known = weights_if_known(sources, [sequences[source.path] for source in sources])
-        are_weights_known &= known is not None
-        mixture = shares_of(dict(enumerate(known or weights_of(sources, [1] * len(sources)))))
+        are_weights_known &= weights_if_known(sources, [sequences[each.path] for each in sources]) is not None
+        mixture = source_shares(view)
         for number, source in enumerate(sources):
             corpus = _find(corpora[names[number]], source.path, training_tokens(sequences[source.path], view))
             corpus.reads.append((mixture[number] * tokens, _shards(source, view.data.shards)))

@@ -18,7 +18,7 @@ from torchtitan_diloco.data.divided.index import (
     load_division,
     typical_part,
 )
-from torchtitan_diloco.data.reading.source_weights import estimated_weights, stored_sequences
+from torchtitan_diloco.data.reading.source_weights import stored_sequences
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.samples.assignment import compact, expand
 from torchtitan_diloco.slurm.sites.profiles import Folder, Site
@@ -28,7 +28,7 @@ from torchtitan_diloco.workflows.plan.estimate import Estimate
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape
 from torchtitan_diloco.workflows.plan.resources import Bytes
 from torchtitan_diloco.workflows.plan.scenario import Scenario, per_island
-from torchtitan_diloco.workflows.plan.shares import training_tokens
+from torchtitan_diloco.workflows.plan.shares import source_shares, training_tokens
 
 SHARE_MARGIN = 1.25
 """A site stores this many times the text that it is expected to read."""
@@ -116,11 +116,9 @@ def _folder_of(path: str, written: Mapping[str, str], site: Site) -> Folder | No
 
 
 def _corpora(config: RunConfig, tokens: float) -> Bytes:
-    weights = estimated_weights(config)
-    total = sum(weights) or 1
     return {
-        one.path: _corpus_bytes(config, one.path, one.share or EVERYTHING, tokens * weight / total)
-        for one, weight in zip(config.data.sources, weights, strict=True)
+        one.path: _corpus_bytes(config, one.path, one.share or EVERYTHING, tokens * part)
+        for one, part in zip(config.data.sources, source_shares(config), strict=True)
     }
 
 
@@ -236,15 +234,13 @@ def propose_shares(scenario: Scenario, plan: Estimate, queued: Sequence[float] =
     A corpus that is not on this machine is taken to last for exactly one epoch. There are none unless all islands list
     the same corpora, in the same order.
     """
-    from torchtitan_diloco.data.reading.streams import shares_of  # slow: imports NumPy
-
     tokens = _expected_tokens(plan, queued)
     views = [island.config for island in scenario.islands]
     config = views[0]
     is_alike = config.data.shared and len({len(view.data.sources) for view in views}) == 1
     if len(views) < 2 or not (is_alike and config.semi_sync.traits.shared_anchor):
         return []
-    weights = [shares_of(dict(enumerate(estimated_weights(view)))) for view in views]
+    weights = [source_shares(view) for view in views]
     has_divided = any(source.has_parts for view in views for source in view.data.sources)
     readings = []
     for number, tables in enumerate(zip(*(view.data.sources for view in views), strict=True)):

@@ -68,6 +68,26 @@ def test_plan_follows_the_speeds_the_queues_and_the_size_of_the_corpus(tmp_path,
         widths("--queued=1")
 
 
+@pytest.mark.ci
+def test_plan_covers_all_stages(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    sources = '{ path = "web", share = "0-99", weight = 1 }, { path = "math", share = "0-99", weight = 0 }'
+    stages = "stages = [{ at_tokens = 60000, weights = { web = 1, math = 3 } }]\ndata.held_out = 0"
+    (file := tmp_path / "run.toml").write_text(
+        RUN.replace('{ path = "web", share = "0-99" }', sources) + stages
+    )
+    command("divide", "--input", write_token_files(tmp_path / "whole", 40, 105), "--output", "math")
+    result = proposed(capsys, file, *SPEEDS)
+    assert [(each["begin"], each["end"]) for each in result["stages"]] == [(0, 60000), (60000, 100000)]
+    assert [each["share"] for each in result["sources"]] == pytest.approx([0.7, 0.3])
+    math = result["sources"][1]
+    assert math["epochs"] == pytest.approx(30000 / math["tokens"], rel=0.05)
+    assert [each["path"] for each in result["corpus_shares"]] == 3 * ["web"] + 3 * ["math"]
+    assert plan.main([str(file), "--wan=2Gbit,25ms", *SPEEDS]) == 0
+    assert "Stage 2: 40,000 tokens from 60,000 on; web 25%, math 75%" in capsys.readouterr().out
+
+
 @pytest.mark.slow
 def test_init_writes_the_shares_and_each_site_gets_its_own(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

@@ -244,5 +244,5 @@ def test_the_corpus_and_a_rollback_count_against_the_quota_of_their_folders(plan
 
     (rollback,) = quotas()
     assert rollback.startswith("after a rollback, island 0 exceeds the quota of $FAST")
-    corpus, _ = quotas('--data.sources=[{"path": "corpus"}]')
+    corpus, _ = quotas('--data.sources=[{"path": "corpus"}]', "--stages=[]")
     assert "stores 1.2 TB of corpora, which exceeds the quota of $WORK" in corpus
