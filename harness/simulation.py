@@ -38,7 +38,7 @@ from torchtitan_diloco.hub.storage.store import DiskPolicy
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.workflows.plan import resources, timing
-from torchtitan_diloco.workflows.plan.links import Link, fragment_count, traffic
+from torchtitan_diloco.workflows.plan.links import Link, traffic
 from torchtitan_diloco.workflows.plan.scenario import Scenario, build_scenario
 from torchtitan_diloco.workflows.plan.timing import saves
 
@@ -209,7 +209,7 @@ class Simulation(VirtualDeployment):
         if any(island.config.transport.kind != "hub" for island in scenario.islands):
             raise ValueError(f'{file}: only transport.kind = "hub" is simulated')
         self.plan = timing.predict(scenario)
-        self.fragments = fragment_count(self.config.semi_sync)
+        self.fragments = self.config.semi_sync.fragment_count
         self.scale = scenario.parameters / (self.fragments * VALUES)
         self.log_size = self.config.hub.result_log_size
         self.merged: list[Merged] = []

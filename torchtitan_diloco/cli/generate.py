@@ -16,6 +16,7 @@ from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
 from torchtitan_diloco.cli.export import AverageOption, is_export, select
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.migrations.exports import tokenizer_loader
 from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS
 from torchtitan_diloco.workflows.run.signals import interruptible
 
@@ -110,14 +111,13 @@ def _continue(folder: Path, options: Generate) -> str:
     import transformers
 
     from torchtitan_diloco.config.tokenizer import read_config
-    from torchtitan_diloco.workflows.export.tokenizer import GENERIC_CLASS
 
     transformers.logging.disable_progress_bar()
     # It warns if a model with Llama 3.1's RoPE scaling declares a short context, which changes no output.
     transformers.logging.get_logger("transformers.modeling_rope_utils").setLevel(logging.ERROR)
-    # For some families, AutoTokenizer overrules the class that an export of an earlier release declares.
-    is_generic = read_config(folder / "tokenizer_config.json", "RUN").get("tokenizer_class") == GENERIC_CLASS
-    loader: Any = transformers.PreTrainedTokenizerFast if is_generic else transformers.AutoTokenizer
+    loader: Any = getattr(
+        transformers, tokenizer_loader(read_config(folder / "tokenizer_config.json", "RUN"))
+    )
     try:
         tokenizer = loader.from_pretrained(folder, trust_remote_code=False)
         model: Any = transformers.AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False)

@@ -22,7 +22,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED
 from torchtitan_diloco.hub.spool_sites import is_pattern, spool_of, uses_rclone
 from torchtitan_diloco.standalone.mirror import RCLONE_VARIABLE
-from torchtitan_diloco.store.folder import ANY_STEP, DELETED, DISCARDED, UNFINISHED, HubPaths
+from torchtitan_diloco.store.folder import ANY_STEP, DELETED, DISCARDED, UNFINISHED, HubPaths, MilestonesPaths
 
 BACKUP = "diloco-backup.sh"
 OUTSIDE = "outside"
@@ -131,7 +131,9 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
             else:
                 yield from _rules("-", root, _place(spool), *SPOOL)
         yield from _rules("-", root, _place(state), *CURRENT_STATE)
-        yield from _rules("-", root, kept, DISCARDED, f"{UNFINISHED}*", f"{DELETED}*")
+        yield from _rules(
+            "-", root, kept, DISCARDED, MilestonesPaths.exports, f"{UNFINISHED}*", f"{DELETED}*"
+        )
         yield f"--filter=dir-merge {PRUNABLE}"
         yield "--filter=P *"
 

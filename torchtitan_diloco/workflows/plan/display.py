@@ -11,6 +11,7 @@ from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.util.units import duration, size
 from torchtitan_diloco.workflows.plan.estimate import Estimate
 from torchtitan_diloco.workflows.plan.failures import Availability
+from torchtitan_diloco.workflows.plan.length import Throughput
 from torchtitan_diloco.workflows.plan.recommend import Recommendation
 from torchtitan_diloco.workflows.plan.resources import Bytes
 from torchtitan_diloco.workflows.plan.shares import Batch, Share, source_lines, stage_lines
@@ -103,11 +104,11 @@ def share_lines(shares: Sequence[Share]) -> Iterator[str]:
         )
 
 
-def _merged(figures: Estimate | Recommendation) -> str:
+def _merged(figures: Throughput) -> str:
     return f"{figures.merged_tokens_per_s:,.0f} tokens/s, {figures.merged_share:.1%} of what the islands could train"
 
 
-def _delay(figures: Estimate | Recommendation) -> str:
+def _delay(figures: Throughput) -> str:
     if figures.delay_s is None:
         return ""
     return f"{duration(figures.delay_s)} from send to apply, {figures.delay_share:.0%} of the sync interval"

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.outer.history.stages import Mixture
@@ -10,7 +10,7 @@ from torchtitan_diloco.outer.registry import MERGE, OUTER, SHIPPED, WIRE_SETTING
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.util.units import duration, size
 from torchtitan_diloco.workflows.plan import length, resources
-from torchtitan_diloco.workflows.plan.length import overwritten_share, throughput
+from torchtitan_diloco.workflows.plan.length import Throughput, overwritten_share, throughput
 from torchtitan_diloco.workflows.plan.links import merge_rules, traffic
 from torchtitan_diloco.workflows.plan.merging import merge_cost, merge_warnings
 from torchtitan_diloco.workflows.plan.model_size import known_shape
@@ -69,12 +69,10 @@ class IslandEstimate:
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Estimate:
+class Estimate(Throughput):
     """``bytes_sent`` and ``bytes_received`` are per island and sync; ``total_bytes`` is both, over all islands and syncs."""
 
     parameters: int
-    utilization: float
-    bottleneck: str
     interval_s: float
     exchange_s: dict[str, float]
     bytes_sent: float
@@ -106,15 +104,6 @@ class Estimate:
     """Assumed bytes per second of a save."""
     saving_loss: float = 0.0
     """The share of the utilization that checkpoints cost."""
-    merged_tokens_per_s: float = 0.0
-    merged_share: float = 0.0
-    """The merged tokens over those that the islands could train if they never waited."""
-    overwritten_share: float = 0.0
-    """The share of the trained tokens that results overwrite."""
-    delay_s: float | None = None
-    """Time from sending a fragment to applying its result. None if the islands share no anchor."""
-    delay_share: float | None = None
-    """The delay as a share of ``sync_period_s``."""
 
 
 def estimate(scenario: Scenario) -> Estimate:
@@ -158,11 +147,8 @@ def estimate(scenario: Scenario) -> Estimate:
     merging, hub_memory = merge_cost(scenario), resources.hub_memory(config, parameters)
     if hub_memory and merging.nbytes:
         hub_memory["merge rule"] = merging.nbytes
-    rate = throughput(scenario, timing)
     return Estimate(
         parameters=parameters,
-        utilization=timing.utilization,
-        bottleneck=timing.bottleneck,
         interval_s=timing.interval_s,
         exchange_s=timing.exchange_s,
         bytes_sent=moved.sent * parameters,
@@ -189,11 +175,7 @@ def estimate(scenario: Scenario) -> Estimate:
         sync_period_s=timing.sync_period_s,
         hub_core_s=timing.hub_core_s,
         shares=shares(scenario),
-        merged_tokens_per_s=rate.merged_tokens_per_s,
-        merged_share=rate.merged_share,
-        overwritten_share=rate.overwritten_share,
-        delay_s=timing.delay_s,
-        delay_share=timing.delay_share,
+        **asdict(throughput(scenario, timing)),
     )
 
 

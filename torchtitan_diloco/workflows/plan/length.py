@@ -13,18 +13,24 @@ from torchtitan_diloco.workflows.plan.scenario import Island, Scenario, build_sc
 from torchtitan_diloco.workflows.plan.timing import Timing
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, kw_only=True, slots=True)
 class Throughput:
     """The rate at which tokens reach the model: those that all islands train, less those that results overwrite.
 
     Attributes:
         merged_share: The merged tokens over those that the islands could train if they never waited.
         overwritten_share: The share of the trained tokens that results overwrite.
+        delay_s: Time from sending a fragment to applying its result. None if the islands share no anchor.
+        delay_share: The delay as a share of the time between two syncs of a fragment.
     """
 
+    utilization: float
+    bottleneck: str
     merged_tokens_per_s: float
     merged_share: float
     overwritten_share: float
+    delay_s: float | None
+    delay_share: float | None
 
 
 def throughput(scenario: Scenario, timing: Timing) -> Throughput:
@@ -35,7 +41,15 @@ def throughput(scenario: Scenario, timing: Timing) -> Throughput:
         trained += rate * utilization
         overwritten += rate * utilization * overwritten_share(island, timing)
     merged = trained - overwritten
-    return Throughput(merged, merged / possible, overwritten / trained)
+    return Throughput(
+        utilization=timing.utilization,
+        bottleneck=timing.bottleneck,
+        merged_tokens_per_s=merged,
+        merged_share=merged / possible,
+        overwritten_share=overwritten / trained,
+        delay_s=timing.delay_s,
+        delay_share=timing.delay_share,
+    )
 
 
 def overwritten_share(island: Island, timing: Timing) -> float:

@@ -84,10 +84,6 @@ def _result_bytes(sync: SemiSyncConfig) -> float:
     return codec_bytes(codec if codec.result == "wire" else CodecConfig(wire=codec.result))
 
 
-def fragment_count(sync: SemiSyncConfig) -> int:
-    return sync.fragment_count
-
-
 def merge_rules(sync: SemiSyncConfig) -> set[str]:
     return {sync.merge.method, *(group.method for group in sync.merge.rules)}
 

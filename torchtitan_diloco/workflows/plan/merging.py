@@ -20,7 +20,7 @@ from torchtitan_diloco.config.validation.outer_step import SPARSE
 from torchtitan_diloco.outer.merge.cost import TILE_THREADS, is_serial, memory_limit, merge_s, working_bytes
 from torchtitan_diloco.outer.registry import MERGE, SHIPPED
 from torchtitan_diloco.util.units import duration
-from torchtitan_diloco.workflows.plan.links import fragment_count, merge_rules, payload_bytes
+from torchtitan_diloco.workflows.plan.links import merge_rules, payload_bytes
 from torchtitan_diloco.workflows.plan.model_size import known_shape, tensor_shapes
 from torchtitan_diloco.workflows.plan.resources import has_hub, hub_disk
 from torchtitan_diloco.workflows.plan.scenario import Scenario
@@ -76,11 +76,11 @@ def merge_cost(scenario: Scenario) -> MergeCost:
     owners = 1 if has_hub(config) else sync.num_islands
     if _is_fused(scenario):
         core_s = sum(seconds for seconds, _ in costs)
-        slowest = _schedule(costs, fragment_count(sync), owners, 1, 0).wall_s
+        slowest = _schedule(costs, sync.fragment_count, owners, 1, 0).wall_s
         return MergeCost(core_s, slowest / tile_threads(scenario))
     # The speed-up of one tensor on several threads is unknown, so none is assumed.
     threads = scenario.merge_threads if _is_parallel(scenario) else 1
-    return _schedule(costs, fragment_count(sync), owners, threads, memory_limit(scenario.parameters))
+    return _schedule(costs, sync.fragment_count, owners, threads, memory_limit(scenario.parameters))
 
 
 def _is_fused(scenario: Scenario) -> bool:
@@ -197,7 +197,7 @@ def hub_load(scenario: Scenario, interval_s: float) -> HubLoad:
     return HubLoad(
         merge_s=parameters * (islands * sum_s + step_s),
         rule_s=merge_cost(scenario).core_s,
-        control_s=fragment_count(sync) * islands * CONTROL_S,
+        control_s=sync.fragment_count * islands * CONTROL_S,
         transferred=parameters * islands * (up + down),
         logged=parameters * down,
         saved=saves * hub_disk(config, parameters)["outer state"],

@@ -3,15 +3,15 @@
 import itertools
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.workflows.plan.estimate import fits_gpu, fits_memory
-from torchtitan_diloco.workflows.plan.length import run_steps, throughput
-from torchtitan_diloco.workflows.plan.links import codec_bytes, fragment_count
+from torchtitan_diloco.workflows.plan.length import Throughput, run_steps, throughput
+from torchtitan_diloco.workflows.plan.links import codec_bytes
 from torchtitan_diloco.workflows.plan.resources import LESS_GPU_MEMORY, has_hub
 from torchtitan_diloco.workflows.plan.scenario import Scenario
 from torchtitan_diloco.workflows.plan.shares import Batch, recommend_batches
@@ -55,24 +55,17 @@ DELAY_TOLERANCE = 0.02
 
 
 @dataclass(frozen=True, slots=True)
-class Recommendation:
+class Recommendation(Throughput):
     """``settings`` has all `KEYS`, and ``flags`` the command-line words for what differs from the file.
 
-    The figures are those of `Estimate` under these settings.
+    The throughput is that under these settings.
     """
 
     settings: Settings
     flags: list[str]
-    utilization: float
-    bottleneck: str
     notes: list[str] = field(default_factory=list)
     """What does not fit, what the settings need, and what else to try if the target is missed."""
     batches: list[Batch] = field(default_factory=list)
-    merged_tokens_per_s: float = 0.0
-    merged_share: float = 0.0
-    overwritten_share: float = 0.0
-    delay_s: float | None = None
-    delay_share: float | None = None
 
     @property
     def changes(self) -> Settings:
@@ -154,20 +147,12 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
 
 def _recommendation(scenario: Scenario, changes: Settings, notes: list[str]) -> Recommendation:
     chosen = scenario.changed(changes)
-    timing = predict(chosen)
-    rate = throughput(chosen, timing)
     return Recommendation(
         settings={key: get(chosen.config, key) for key in KEYS} | changes,
         flags=_flags(scenario, changes),
-        utilization=timing.utilization,
-        bottleneck=timing.bottleneck,
         notes=notes,
         batches=recommend_batches(chosen),
-        merged_tokens_per_s=rate.merged_tokens_per_s,
-        merged_share=rate.merged_share,
-        overwritten_share=rate.overwritten_share,
-        delay_s=timing.delay_s,
-        delay_share=timing.delay_share,
+        **asdict(throughput(chosen, predict(chosen))),
     )
 
 
@@ -343,7 +328,7 @@ def _own_intervals(scenario: Scenario) -> Iterator[str]:
     if not any(island.config.island.own_sync_every for island in islands):
         return
     best, best_score = None, _score(scenario)
-    least = max(fragment_count(config.semi_sync), config.semi_sync.overlap + 1)
+    least = max(config.semi_sync.fragment_count, config.semi_sync.overlap + 1)
     for factor in FACTORS:
         every = factor * config.semi_sync.sync_every
         if every > run_steps(scenario, predict(scenario)) or best_score >= GOOD_UTILIZATION:
@@ -385,10 +370,10 @@ def _candidates(scenario: Scenario, base: Settings) -> Iterator[Settings]:
     fewest_steps = min(island.sync_every for island in scenario.changed(base).islands)
     smaller = [wire for wire in CODECS if codec_bytes(CodecConfig(wire=wire)) < codec_bytes(sync.codec)]
     counts = FRAGMENTS if streams and not sync.module_fqns_per_fragment else ()
-    other = [count for count in counts if fragment_count(sync) < count <= fewest_steps]
+    other = [count for count in counts if sync.fragment_count < count <= fewest_steps]
     # Larger fragments keep more threads of a merge rule busy, and need fewer round trips.
     if predict(scenario).bottleneck in (MERGE_RULE, "latency"):
-        other += [count for count in reversed(counts) if count < fragment_count(sync)]
+        other += [count for count in reversed(counts) if count < sync.fragment_count]
     for wire, fragments in itertools.product([sync.codec.wire, *smaller], [sync.fragments, *other]):
         changes = base | {FRAGMENT_COUNT: fragments, WIRE: wire}
         overlaps = [sync.overlap]

@@ -21,7 +21,7 @@ from torchtitan_diloco.outer.samples.leases import ELASTIC
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import Site
 from torchtitan_diloco.slurm.sites.requirements import config_at
-from torchtitan_diloco.workflows.plan.links import codec_bytes, fragment_count, payload_bytes
+from torchtitan_diloco.workflows.plan.links import codec_bytes, payload_bytes
 from torchtitan_diloco.workflows.plan.model_size import (
     approximate_shape,
     known_shape,
@@ -65,16 +65,14 @@ def _step_memory(config: RunConfig, parameters: int) -> float:
     ):
         return 0
     sizes = (
-        [math.prod(size) for _, size in tensor_shapes(shape)]
-        if shape
-        else [parameters / fragment_count(sync)]
+        [math.prod(size) for _, size in tensor_shapes(shape)] if shape else [parameters / sync.fragment_count]
     )
     return STEP_COPIES * FLOAT32 * max(sizes)
 
 
 def slots_in_flight(config: RunConfig) -> int:
     sync = config.semi_sync
-    return slots.slots_in_flight(sync.overlap, fragment_count(sync), config.island_sync_every)
+    return slots.slots_in_flight(sync.overlap, sync.fragment_count, config.island_sync_every)
 
 
 def _keeps_sent_fragments(config: RunConfig) -> bool:
@@ -190,9 +188,8 @@ def island_milestones(config: RunConfig, parameters: int) -> Bytes:
     """Return the size of an island's milestones once their checkpoints are deleted."""
     if not config.checkpoint.keep_latest_k:  # they share all files with the checkpoints
         return {}
-    if config.semi_sync.traits.shared_anchor:
-        return _milestones(config, outer_state(config, parameters))
-    return _milestones(config, checkpoint_size(config, parameters))
+    size_of = outer_state if config.semi_sync.traits.shared_anchor else checkpoint_size
+    return _milestones(config, size_of(config, parameters))
 
 
 def _milestones(config: RunConfig, one: float) -> Bytes:
@@ -209,7 +206,7 @@ def _kept_milestones(config: RunConfig) -> int:
 def _exports(config: RunConfig, parameters: int) -> Bytes:
     """Return the size of the kept milestones' exports, and of one more, which is being written or the final model."""
     count = _kept_milestones(config) + 1
-    width = FLOAT32 if config.training.mixed_precision_param == "float32" else FLOAT32 // 2
+    width = DTYPE_BYTES[config.training.mixed_precision_param]
     return {f"{count} exports": count * width * parameters} if config.milestones.export else {}
 
 
@@ -228,7 +225,7 @@ def hub_memory(config: RunConfig, parameters: int) -> Bytes:
             "undelivered messages": sync.num_islands * hub.relay_quota_mb * 2**20,
             "processes": processes,
         }
-    state, fragments = _hub_state(config, parameters), fragment_count(sync)
+    state, fragments = _hub_state(config, parameters), sync.fragment_count
     up, down = (parameters * each for each in payload_bytes(sync, largest=True))
     open_share = 1 if sync.traits.hub_clock else _share_in_flight(config)
     return {
@@ -264,7 +261,7 @@ def _hub_state(config: RunConfig, parameters: int) -> float:
 
 def _share_in_flight(config: RunConfig) -> float:
     """Return the share of the model that has been sent and not yet applied."""
-    return slots_in_flight(config) / fragment_count(config.semi_sync)
+    return slots_in_flight(config) / config.semi_sync.fragment_count
 
 
 def _share_unmerged(config: RunConfig) -> float:
@@ -288,17 +285,17 @@ def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     ``tests/integration/cuda_stub`` requires that the compiled recipes stay within the sum. The sum is too low with tensor
     parallelism. Pipelines, context parallelism and experts have not been compared.
     """
-    items, fragments = tensor_memory(config, parameters, world), fragment_count(config.semi_sync)
+    items, fragments = tensor_memory(config, parameters, world), config.semi_sync.fragment_count
     rebases = config.semi_sync.traits.hub_clock or _keeps_sent_fragments(config)
     if rebases and fragments > 1 and not config.training.enable_cpu_offload:
-        shard = DTYPE_BYTES[config.training.dtype] * shard_size(config, parameters, world)
+        shard = weight_bytes(config) * shard_size(config, parameters, world)
         items["fragments being exchanged"] = shard * min(KEPT_FRAGMENTS / fragments, 0.5)
     return items | {"runtime and allocator": GPU_RUNTIME + FRAGMENTATION * sum(items.values())}
 
 
 def tensor_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     """Return the tensors at the peak of a step. For a model of unknown shape, only the sharded state."""
-    shard, weight = shard_size(config, parameters, world), DTYPE_BYTES[config.training.dtype]
+    shard, weight = shard_size(config, parameters, world), weight_bytes(config)
     shape, items = approximate_shape(config), {}
     if not config.training.enable_cpu_offload:
         items = {"weights and optimizer": inner_state(config, shard), "gradients": weight * shard}

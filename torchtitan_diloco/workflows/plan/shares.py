@@ -25,7 +25,7 @@ from torchtitan_diloco.outer.quorum import low_weight_warning, weights
 from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import load_site
-from torchtitan_diloco.workflows.plan.links import fragment_count, parse_link
+from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import (
     DEFAULT_SITE,
     Island,
@@ -112,7 +112,7 @@ def recommend_batches(scenario: Scenario) -> list[Batch]:
     """Bring each island's batch close to the largest by gradient accumulation, which needs no more GPU memory."""
     sync, batches = scenario.config.semi_sync, []
     largest = max(island.pace.tokens for island in scenario.islands)
-    least = LEAST_STEPS if sync.follows_fastest else max(LEAST_STEPS, fragment_count(sync), sync.overlap + 1)
+    least = LEAST_STEPS if sync.follows_fastest else max(LEAST_STEPS, sync.fragment_count, sync.overlap + 1)
     for number, island in enumerate(scenario.islands if shares(scenario) else ()):
         training, per_pass = island.config.training, sequences_per_pass(island.job)
         now = max(1, round(island.pace.tokens / (per_pass * training.seq_len)))
@@ -246,7 +246,7 @@ def _has_permanent_shards(config: RunConfig) -> bool:
     sync = config.semi_sync
     if config.data.assignment == "elastic" or not sync.traits.outer_loop:
         return False
-    return fragment_count(sync) > 1 or sync.overlap > 0 or sync.traits.hub_clock or sync.traits.gossip
+    return sync.fragment_count > 1 or sync.overlap > 0 or sync.traits.hub_clock or sync.traits.gossip
 
 
 def training_tokens(sequences: int, config: RunConfig) -> int | None:

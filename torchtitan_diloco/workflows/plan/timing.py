@@ -20,7 +20,7 @@ from torchtitan_diloco.config.validation.outer_step import SPARSE
 from torchtitan_diloco.outer.slots import CATCH_UP_RATIO, longest_gap
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.workflows.plan import resources
-from torchtitan_diloco.workflows.plan.links import codec_bytes, fragment_count, traffic
+from torchtitan_diloco.workflows.plan.links import codec_bytes, traffic
 from torchtitan_diloco.workflows.plan.merging import hub_load, merge_cost, tile_threads, transfer_rate
 from torchtitan_diloco.workflows.plan.scenario import COPY_RATE, FABRIC, Island, Scenario
 
@@ -145,7 +145,7 @@ def _delay_s(scenario: Scenario, timing: Timing) -> float | None:
 
 def _without_saves(scenario: Scenario) -> Timing:
     sync, islands = scenario.config.semi_sync, scenario.islands
-    slots = sync.sync_every if sync.traits.per_step else fragment_count(sync)
+    slots = sync.sync_every if sync.traits.per_step else sync.fragment_count
     causes = _exchange(scenario, slots)
     exchange_s = sum(causes.values())
     busy = [island.compute_s + _copy_s(scenario, island) for island in islands]
@@ -191,7 +191,7 @@ def _bounded(scenario: Scenario, timing: Timing) -> Timing:
     limits = [timing.interval_s * _longest_stretch(scenario, island) for island in scenario.islands]
     if timing.sync_period_s <= min(limits):
         return replace(timing, needed_period_s=timing.sync_period_s)
-    slots = fragment_count(scenario.config.semi_sync)
+    slots = scenario.config.semi_sync.fragment_count
     served = []
     awaited = []
     for island, limit_s in zip(scenario.islands, limits, strict=True):
@@ -221,7 +221,7 @@ def _longest_stretch(scenario: Scenario, island: Island) -> float:
     has_spool = transport_traits(kind_at(island.config, island.job.profile)).hub_files
     if not sync.traits.hub_clock or has_spool or hub.workers or hub.worker_urls:
         return 1.0
-    return fragment_count(sync) * longest_gap(hub.max_stretch, 1 / fragment_count(sync))
+    return sync.fragment_count * longest_gap(hub.max_stretch, 1 / sync.fragment_count)
 
 
 def apply_s(scenario: Scenario, island: Island) -> float:
@@ -245,7 +245,7 @@ def following_period_s(scenario: Scenario, island: Island) -> float:
 
 
 def _replay_s(scenario: Scenario, island: Island, rate: float) -> float:
-    requests_s = fragment_count(scenario.config.semi_sync) * 2 * island.link.delay_s
+    requests_s = scenario.config.semi_sync.fragment_count * 2 * island.link.delay_s
     return (
         scenario.parameters * traffic(scenario.config).received / rate
         + requests_s
