@@ -127,7 +127,8 @@ def split_overrides(argv: Sequence[str], flags: Sequence[str] = ()) -> tuple[lis
     while words:
         word = words.pop(0)
         name = word.partition("=")[0]
-        if not (name.startswith("--") and "." in name) or name in flags:
+        is_setting = name.startswith("--") and ("." in name or name == "--stages")
+        if not is_setting or name in flags:
             own.append(word)
             continue
         overrides.append(word)
