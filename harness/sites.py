@@ -15,6 +15,7 @@ from unittest import mock
 from harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
+from torchtitan_diloco.data.reading.listed import ListedSource
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
@@ -145,7 +146,8 @@ class Site:
         if self.tokens:
             data["tokens"] = self.tokens
         if self.stages:
-            data |= {"stages": self.stages, "stage_names": [source.name for source in learner.sources]}
+            listed = [ListedSource(path=s.name, stage_name=s.name, name=s.name) for s in learner.sources]
+            data |= {"stages": self.stages, "sources": listed}
         setup = setup_of(
             self.config, self.steps, number, learner.replica, self.folder, incarnation=f"job{self.jobs}",
             make_transport=self.make_transport, sync_every=self.island.own_sync_every, **data,

@@ -3,16 +3,18 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol, cast
 
+from torchtitan_diloco.data.reading.listed import names_in_run
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.reading.walk import LeaseWalk, Spans
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.budget import AgreedBudget
-from torchtitan_diloco.outer.history.amendments import WEIGHTS, history
+from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.history.stages import (
     Mixture,
     by_run_name,
     due_stages,
+    is_stage,
     mean_share,
     mixtures,
     plan_in_effect,
@@ -293,7 +295,7 @@ class LeasedData(DataAssignment):
         paths = {name: about["path"] for name, about in feed.describe()["sources"].items()}
         self._watch = ShareWatch(self._walk.sources, paths, setup.trace)
         self._stages = setup.stages
-        self._run_names = dict(zip(setup.stage_names, paths, strict=False))
+        self._listed = setup.sources
         tape = config.decoupled.replay
         self.has_bounded_leases = not tape or has_bounded_leases(tape, setup.island)
         self._stops: dict[str, int] = {}
@@ -439,13 +441,17 @@ class LeasedData(DataAssignment):
 
     def _ahead(self, outer: OuterState) -> list[Mixture]:
         """Return the mixtures of the rest of the run, by the run's names of the sources."""
+        names = names_in_run(self._listed, outer.amendments)
         stages = plan_in_effect(outer.amendments, self._stages)
-        plan = [each | {"weights": by_run_name(each["weights"], self._run_names)} for each in stages]
+        plan = [each | {"weights": by_run_name(each["weights"], names)} for each in stages]
         budget = AgreedBudget.of(outer.amendments).tokens
         # The island reads by a stage's weights only some slots after its threshold.
-        weights = history(outer.amendments, WEIGHTS, {})[-1][1] or self._walk.shares()
+        weights = self._walk.shares()
+        changed = [each for each in outer.amendments if WEIGHTS in each.changes]
+        if changed and is_stage(changed[-1]):
+            weights = by_run_name(changed[-1].changes[WEIGHTS][1], names)
         for stage in due_stages(stages, outer.amendments, outer.merged_tokens, outer.inherited_tokens):
-            weights = by_run_name(stage["weights"], self._run_names)
+            weights = by_run_name(stage["weights"], names)
         return mixtures(plan, weights, outer.merged_tokens, budget)
 
     def _bound_term(self, outer: OuterState, fragment: int, per_interval: int) -> int:
