@@ -1,4 +1,4 @@
-"""The hub unpacks an island's model record outside its event loop."""
+"""The hub keeps the islands' latest model record, and unpacks it outside its event loop."""
 
 import threading
 from contextlib import closing
@@ -7,8 +7,10 @@ from unittest import mock
 
 from torchtitan_diloco.hub.core.handshake import RecordUploads
 from torchtitan_diloco.hub.storage.store import NoStore
+from torchtitan_diloco.hub.storage.tensor_files import HubMilestones
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.store.model_record import ModelRecord
+from torchtitan_diloco.outer.spec import MANIFEST
+from torchtitan_diloco.store.model_record import CORPORA, ModelRecord
 
 
 def test_a_record_is_unpacked_in_another_thread_before_the_reply():
@@ -26,3 +28,11 @@ def test_a_record_is_unpacked_in_another_thread_before_the_reply():
         store.writes.wait()
     ((found, thread),) = kept
     assert found == record and thread is not threading.current_thread()
+
+
+def test_each_job_renews_the_record_unless_it_lacks_a_source(tmp_path):
+    """A run that gets its decay later would otherwise publish a mean as its final model."""
+    milestones = HubMilestones(tmp_path, mock.Mock(), interval=1, keep=2)
+    milestones.record = ModelRecord({}, {CORPORA: {name: {"digest": name} for name in "ab"}})
+    needs = lambda digests: milestones.needs_record({MANIFEST: list(digests)})
+    assert needs("ab") and needs("abc") and not needs("a")

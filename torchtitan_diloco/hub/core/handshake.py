@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 
 class RecordUploads:
-    """Asks each joining island for the model record, which the hub's milestones need, until the store has it.
+    """Asks each joining island for the model record, which the hub's milestones need.
 
     An incarnation is asked once, so an unreadable record does not block its join. Used on the hub's event loop.
     """

@@ -141,11 +141,14 @@ class HubMilestones:
                 self.record = ModelRecord.read(newest.path, newest.files, "hub.dir")
 
     def needs_record(self, settings: Mapping[str, Any]) -> bool:
-        """Whether an island with these settings has another model than ``record``, or a source that it lacks."""
+        """Whether the record of a new job with these settings replaces ``record``.
+
+        Any job may bring another learning-rate schedule. Only a file from before a source was added is known to be older.
+        """
         if self.record is None or identity_differences(self.record.identity, identity_in(settings)):
             return True
         recorded = {each["digest"] for each in self.record.settings.get(CORPORA, {}).values()}
-        return bool(recorded) and not recorded.issuperset(settings.get(MANIFEST, ()))
+        return not recorded > set(settings.get(MANIFEST, ()))
 
     def crosses(self, step: int) -> bool:
         """Note the run's progress, and return whether it has entered another interval or gone back. Does no I/O."""
