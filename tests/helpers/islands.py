@@ -83,7 +83,6 @@ def run_to_the_end(config: Any) -> dict[str, Any]:
         (fragment,) = whole_model(list(parameters.specs.values()))
         flat = parameters.snapshot(fragment)
         trainer.close()
-        group.close()
     weights = None if flat is None else hashlib.sha256(flat.numpy().tobytes()).hexdigest()
     return {"logged": logged, "weights": weights, "steps": trainer.step, "class": type(trainer).__name__}
 

@@ -187,7 +187,6 @@ def run_case(
     ]
     facts |= exchange_fragments(parameters, group)
     trainer.close()
-    group.close()
     return facts
 
 

@@ -143,17 +143,6 @@ class IslandGroup:
                 transfer.wait()
         return [pickle.loads(known[rank - self.rank]) for rank in range(self.size)]  # noqa: S301
 
-    def send(self, buffer: torch.Tensor, to: int) -> None:
-        dist.send(buffer, group_dst=to, group=self._group)
-
-    def receive(self, buffer: torch.Tensor, source: int) -> None:
-        dist.recv(buffer, group_src=source, group=self._group)
-
-    def close(self) -> None:
-        if self._group is not None:
-            dist.destroy_process_group(self._group)
-            self._group = None
-
 
 class RankHeartbeat:
     """Lets the gateway detect a stalled rank, from a counter that each rank increments in the rendezvous store.

@@ -13,7 +13,7 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 
 
 class Staging:
-    """A reusable transfer buffer, since allocating fresh memory is several times slower than a copy.
+    """Host memory for transfers. Freed memory is reused, since allocating it is several times slower than a copy.
 
     On a CPU it is ordinary memory and needs no synchronization. ``staged`` is False if tensors can be copied directly to
     their destination.
@@ -26,16 +26,9 @@ class Staging:
         self._pinned = device.type != "cpu"
         self.staged = self._pinned if staged is None else staged
         self._stream = self._device.Stream() if self.staged else None
-        self._buffer = torch.empty(0, dtype=torch.float32)
-
-    def buffer(self, length: int) -> torch.Tensor:
-        """Return an uninitialized 1-D float32 buffer, valid until the next call."""
-        if self._buffer.numel() < length:
-            self._buffer = torch.empty(length, dtype=torch.float32, pin_memory=self._pinned)
-        return self._buffer[:length]
 
     def allocate(self, length: int) -> torch.Tensor:
-        """Like ``buffer``, but valid until it is freed, and callable from any thread. Freed memory is reused."""
+        """Return an uninitialized 1-D float32 buffer. Any thread may call this."""
         if not self._pinned:
             return buffer_pool.empty(length)
         with torch.accelerator.device_index(self._index):  # a new thread would create a context on device 0

@@ -12,7 +12,6 @@ ENDLESS = 1 << 40
 
 EXP_AVG, EXP_AVG_SQ = MOMENTS = ("exp_avg", "exp_avg_sq")
 
-KEEP_PACE = "semi_sync.keep_pace"
 SKIP_RATIO = 1.03
 """An island skips steps only if its steps take this many times as long as the fastest's. Less may be noise."""
 LATE_STEPS = 0.25

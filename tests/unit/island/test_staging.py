@@ -104,11 +104,10 @@ def test_fetching_runs_beside_training_and_pushing_on_its_stream(monkeypatch):
     assert recorder.log == ["copies on training", "the host waits for training"]
 
 
-def test_a_cpu_waits_for_nothing_and_reuses_its_buffer(monkeypatch):
+def test_a_cpu_waits_for_nothing(monkeypatch):
     recorder = Recorder()
     monkeypatch.setattr(staging.torch, "get_device_module", lambda _: recorder)
     plain = Staging(torch.device("cpu"))
     with plain.fetching(), plain.pushing():
         pass
     assert not plain.staged and recorder.log == []
-    assert plain.buffer(10).data_ptr() == plain.buffer(7).data_ptr()

@@ -277,9 +277,6 @@ class Hub:
         self.run.check_header(header)
         return entry
 
-    def nbytes(self, number: int) -> int:
-        return self.run.nbytes(number)
-
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
         self.check_header(member, header)
         reply = self.policy.announce(member, header)

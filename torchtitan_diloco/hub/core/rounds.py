@@ -191,12 +191,10 @@ class QuorumRounds(RoundPolicy):
                 if island not in record.participants and entry.limit is None:
                     entry.limit = entry.step + self._run.clock.every(record.slot)
 
-    def resume(self, records: Collection[SlotRecord] = ()) -> None:
-        """Restart the schedule from a stored or adopted state. ``records`` adds to the hub's receipts."""
+    def resume(self) -> None:
+        """Restart the schedule from a stored or adopted state."""
         self.announced = []
         self.pacing = Pacing(self._hub)
-        for record in records:
-            self._run.receipts.add(record)
 
     # ---- scheduling ------------------------------------------------------------------------------------------------
 
