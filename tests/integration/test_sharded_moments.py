@@ -5,6 +5,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
 from tests.helpers.forked_ranks import facts, run_cases
+from tests.helpers.fragments import flatten
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import balanced
@@ -24,7 +25,7 @@ def copy_to_a_new_optimizer():
         old.step()
     prepare_adam_state([new], 3)
     for fragment in balanced(list(parameters.specs.values()), 3):
-        gradient = fragment.flatten(gradients)
+        gradient = flatten(fragment, gradients)
         for name, expected in zip(MOMENTS, (gradient, gradient.abs()), strict=True):
             flat = IslandMoment(parameters, [old], name).snapshot(fragment)
             assert flat is None or torch.allclose(flat, expected, rtol=1e-4)

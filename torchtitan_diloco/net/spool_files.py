@@ -117,16 +117,13 @@ class Outbox:
         self.key = key
         folder.mkdir(parents=True, exist_ok=True)
 
-    def part(self, kind: str, member: Member, sequence: int, data: memoryview) -> dict[str, Any]:
-        """Write the bytes of one part of the next message and return its manifest entry. Raises OSError."""
-        return self.stream(
-            kind, member, sequence, (data[at : at + PIECE] for at in range(0, len(data), PIECE))
-        )
-
     def stream(
         self, kind: str, member: Member, sequence: int, pieces: Iterable[bytes | memoryview]
     ) -> dict[str, Any]:
-        """Like ``part``, in one pass over bytes that are never in memory at once. If ``pieces`` raises, no file is left."""
+        """Write one part of the next message in one pass, and return its manifest entry.
+
+        If ``pieces`` raises, no file is left. Raises OSError.
+        """
         digest, nbytes = hashlib.sha256(), 0
         path = lambda: self._folder / str(Name(kind, member, sequence, digest.hexdigest(), "bin"))
 

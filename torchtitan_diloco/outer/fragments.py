@@ -90,16 +90,6 @@ class Fragment:
         for piece in self.pieces:
             yield piece, flat[piece.slice].view(piece.shape)
 
-    def flatten(
-        self, tensors: Mapping[str, torch.Tensor], dtype: torch.dtype = torch.float32
-    ) -> torch.Tensor:
-        """The inverse of ``views``: one new flat buffer from whole tensors by name."""
-        flat = torch.empty(self.numel, dtype=dtype)
-        for piece, view in self.views(flat):
-            whole = tensors[piece.spec.name]
-            view.copy_(whole[piece.start : piece.stop] if piece.spec.shape else whole)
-        return flat
-
 
 Rows = tuple[TensorSpec, int, int]
 """A tensor and a range of its rows."""

@@ -11,6 +11,7 @@ import torch
 from tests.golden.island import Case, Plan
 from tests.golden.reference import Outer, schedule, shares
 from tests.golden.turns import Turns, TurnsTransport
+from tests.helpers.fragments import flatten
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
@@ -59,7 +60,7 @@ class Float64Parameters:
         self.specs = {name: TensorSpec(name, (size,), torch.float64) for name, size in SIZES.items()}
 
     def present(self, fragment: Fragment) -> Concatenated:
-        return Flat(fragment.flatten({name: t.detach() for name, t in self.tensors.items()}, torch.float64))
+        return Flat(flatten(fragment, {name: t.detach() for name, t in self.tensors.items()}, torch.float64))
 
     @torch.no_grad()
     def scatter(self, fragment: Fragment, flat: torch.Tensor, alpha: float = 0.0) -> None:

@@ -23,7 +23,7 @@ def folders(tmp_path_factory):
 
 def send(folder: Path, sequence: int = 1, body: dict | None = None, payload: bytes = b"payload") -> str:
     out = Outbox(folder)
-    part = out.part("slot-3", ME, sequence, memoryview(payload))
+    part = out.stream("slot-3", ME, sequence, [payload])
     return out.send("slot-3", ME, sequence, 5.0, body or {"x": 1}, {"payload": part})
 
 
@@ -173,7 +173,7 @@ def test_a_name_survives_the_round_trip():
 def test_what_a_killed_writer_has_left_is_swept_away_and_nothing_else(folders):
     name = send(folders[0])
     out = Outbox(folders[0])
-    out.part("slot-4", ME, 2, memoryview(b"no manifest names it"))
+    out.stream("slot-4", ME, 2, [b"no manifest names it"])
     (folders[0] / f".{Name('slot-5', ME, 3, 64 * '0', 'bin')}.4711").write_bytes(b"half")
     (folders[0] / f".{Name('slot-5', Member(1, 'a'), 3, 64 * '0', 'bin')}.4711").write_bytes(
         b"another island's"

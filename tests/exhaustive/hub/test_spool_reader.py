@@ -261,7 +261,7 @@ def test_well_formed_files_with_nonsense_in_them_change_nothing(tmp_path_factory
             before = (one.hub.run.state.describe(), dict(one.hub.run.records), dict(one.hub.run.open))
             out, stranger = Outbox(folders(spool, RUN)[0]), Member(7, "b")
             for sequence, (kind, body, payload) in enumerate(messages):
-                part = {"payload": out.part(kind, stranger, sequence, memoryview(b"123"))} if payload else {}
+                part = {"payload": out.stream(kind, stranger, sequence, [b"123"])} if payload else {}
                 out.send(kind, stranger, sequence, 3.0, body, part)
             for _ in range(3):
                 await one.turn()

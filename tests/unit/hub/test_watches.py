@@ -140,7 +140,7 @@ def test_a_download_in_the_background_is_no_alert():
 def test_reports_may_queue_behind_a_state_in_the_spool(tmp_path):
     site = Site(transport="spool").settled()
     results = sum(record.nbytes for record in list(site.hub.run.records.values())[-2:])
-    Outbox(folders(tmp_path, "run")[1]).part("state", site.member, 1, memoryview(bytes(16 * results)))
+    Outbox(folders(tmp_path, "run")[1]).stream("state", site.member, 1, [bytes(16 * results)])
     site.waiting = waiting_bytes([tmp_path, tmp_path / "missing"], "run")
     assert site.silence(HOUR) == set()
     site.waiting = {}

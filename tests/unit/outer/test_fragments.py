@@ -9,6 +9,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.helpers.fragments import flatten
 from torchtitan_diloco.outer.fragments import (
     Fragment,
     TensorSpec,
@@ -68,7 +69,7 @@ def check(specs: Specs, fragments: Sequence[Fragment], count: int) -> None:
     values = {spec.name: torch.rand(spec.shape) for spec in specs}
     back = {name: torch.full_like(value, math.nan) for name, value in values.items()}
     for fragment in fragments:
-        for piece, view in fragment.views(fragment.flatten(values)):
+        for piece, view in fragment.views(flatten(fragment, values)):
             target = back[piece.spec.name]
             (target[piece.start : piece.stop] if piece.spec.shape else target).copy_(view)
     assert all(torch.equal(back[name], values[name]) for name in values)

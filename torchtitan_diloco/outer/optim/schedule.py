@@ -19,9 +19,8 @@ from torchtitan_diloco.outer.slots import SlotClock
 ADAPTIVE_SETTING = "semi_sync.outer.adaptive"
 FULL_SUM = 2.0
 """Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
-FADE_SETTING = "semi_sync.outer.fade_ratio"
 FADE = 0.2
-"""That setting's default, and the only value before release 0.7.0."""
+"""The default of ``semi_sync.outer.fade_ratio``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,12 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.optim.schedule import ADAPTIVE_SETTING, FADE_SETTING, HeaviestDelta
+from torchtitan_diloco.outer.optim.schedule import ADAPTIVE_SETTING, HeaviestDelta
 from torchtitan_diloco.outer.quorum import weights
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
+
+FADE_SETTING = "semi_sync.outer.fade_ratio"
 
 QUICKSTART = "train_configs/quickstart.toml"
 

@@ -18,6 +18,7 @@ from torch.distributed.fsdp import FSDPModule
 from torchtitan.models.llama3.state_dict_adapter import Llama3StateDictAdapter
 
 from tests.helpers import layouts, tiny
+from tests.helpers.fragments import flatten
 from torchtitan_diloco import cli
 from torchtitan_diloco.api.repeats import is_own_export
 from torchtitan_diloco.assets import resolve
@@ -108,7 +109,7 @@ def make_run(
     values = torch.Generator().manual_seed(step)
     anchor = {spec.name: torch.randn(spec.shape, generator=values) * 0.05 for spec in specs}
     cut = partition(config.semi_sync, specs)
-    state = OuterState.found(cut, OuterSGD(0.7, 0.9, True), [fragment.flatten(anchor) for fragment in cut])
+    state = OuterState.found(cut, OuterSGD(0.7, 0.9, True), [flatten(fragment, anchor) for fragment in cut])
     checkpoint = folder / f"island-{island}" / "checkpoint" / f"step-{step}"
     description = {"outer": state.describe(), "own": {"layout": fingerprint(cut)}}
     write_outer(checkpoint, description, state.tensors())
