@@ -22,7 +22,7 @@ from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.membership import Timeouts
-from torchtitan_diloco.hub.storage.store import NoStore, Snapshot, StoredState
+from torchtitan_diloco.hub.storage.store import Snapshot, Store, StoredState
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello, SlotRecord
@@ -51,7 +51,7 @@ class Route:
     outages: int = 0
 
 
-class MemoryStore(NoStore):
+class MemoryStore(Store):
     """A hub's disk. ``journal`` holds every finalized slot."""
 
     def __init__(self) -> None:

@@ -20,7 +20,7 @@ from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.hub.spool_sites import SpoolFolders, is_pattern
 from torchtitan_diloco.hub.storage.island_records import GossipProgress
 from torchtitan_diloco.hub.storage.result_log import ResultLog
-from torchtitan_diloco.hub.storage.store import DiskPolicy, FileStore, NoStore
+from torchtitan_diloco.hub.storage.store import DiskPolicy, FileStore, Store
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
@@ -74,7 +74,7 @@ class HubServer:
             self._pool = WorkerPool(start_pool(pool, at))
             parts = RemoteTensorFiles(self._pool)
         try:
-            self.store = FileStore(folder, every, parts, disk) if folder else NoStore()
+            self.store = FileStore(folder, every, parts, disk) if folder else Store()
             if self._pool is not None:
                 self._pool.begin(self.store.epoch)
             # A replaying island may lag by any number of slots, and must apply each one.

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from torchtitan_diloco.hub.core.handshake import RecordUploads
-from torchtitan_diloco.hub.storage.store import NoStore
+from torchtitan_diloco.hub.storage.store import Store
 from torchtitan_diloco.hub.storage.tensor_files import HubMilestones
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.spec import MANIFEST
@@ -14,7 +14,7 @@ from torchtitan_diloco.store.model_record import CORPORA, ModelRecord
 
 
 def test_a_record_is_unpacked_in_another_thread_before_the_reply():
-    record, member, store, kept = ModelRecord({"model.dim": 8}), Member(0, "a"), NoStore(), []
+    record, member, store, kept = ModelRecord({"model.dim": 8}), Member(0, "a"), Store(), []
     packed = record.pack()
     hello = SimpleNamespace(member=member, record_bytes=len(packed), spec=SimpleNamespace(settings={}))
     keep = lambda found: kept.append((found, threading.current_thread()))

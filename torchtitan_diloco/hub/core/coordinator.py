@@ -23,7 +23,7 @@ from torchtitan_diloco.hub.core.rounds import QuorumRounds, Script
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog, outweighs
-from torchtitan_diloco.hub.storage.store import DiskPolicy, NoStore, Store
+from torchtitan_diloco.hub.storage.store import DiskPolicy, Store
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_commands import AmendmentEntry, run_is_done
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord, key_of_state
@@ -63,7 +63,7 @@ class Hub:
         self.now = now
         self._script = script
         self.run = HubRun(
-            store or NoStore(), backend or MergeBackend(), log or ResultLog(), disk or DiskPolicy(), now
+            store or Store(), backend or MergeBackend(), log or ResultLog(), disk or DiskPolicy(), now
         )
         self.membership = Membership(timeouts.lease_s, timeouts.hang_s, now, self.run.store.incarnations)
         stored = self.run.load()

@@ -24,11 +24,10 @@ import secrets
 import shutil
 import threading
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -97,21 +96,19 @@ class StoredState(Snapshot):
     members: tuple[int, ...] = ()
 
 
-class Store(ABC):
-    """Interface of the hub's storage.
+class Store:
+    """The hub's storage. This base class persists nothing.
 
     Attributes:
         epoch: Higher than that of any earlier hub, even if its folder was lost.
+        writes: The queue through which ``commit`` and ``incarnations`` write.
         incarnations: Incarnation log, including entries from earlier hubs.
     """
 
-    epoch = 0
-    incarnations: IncarnationLog
-
-    @cached_property
-    def writes(self) -> WriteQueue:
-        """The queue through which ``commit`` and ``incarnations`` write."""
-        return WriteQueue()
+    def __init__(self) -> None:
+        self.epoch = 0
+        self.writes = WriteQueue()
+        self.incarnations = IncarnationLog()
 
     def unwritten(self) -> list[torch.Tensor]:
         """List the tensors that pending saves hold."""
@@ -129,7 +126,7 @@ class Store(ABC):
         """Whether the milestones need the model record of an island with these settings."""
         return False
 
-    def keep_record(self, record: ModelRecord | None) -> None:  # noqa: B027 - optional
+    def keep_record(self, record: ModelRecord | None) -> None:
         """Set the model record of the next milestones."""
 
     def milestones(self) -> list[Milestone]:
@@ -152,42 +149,20 @@ class Store(ABC):
         """Return the operator's amendments. Raises UserError."""
         return []
 
-    def save_requests(self, entries: Sequence[AmendmentEntry]) -> None:  # noqa: B027 - optional
+    def save_requests(self, entries: Sequence[AmendmentEntry]) -> None:
         """Replace the operator's amendments, through ``writes``. Raises Fenced, or UserError if the write fails."""
-
-    @abstractmethod
-    def load(self) -> StoredState | None: ...
-
-    @abstractmethod
-    def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
-        """Durably record a finalized slot. Raises Fenced, or UserError if the write fails."""
-
-    @abstractmethod
-    def save(self, run: Snapshot, at_once: bool = False) -> None:
-        """Save a snapshot incrementally in the background. ``at_once`` ignores the save interval. Raises Fenced."""
-
-    @abstractmethod
-    def close(self) -> None:
-        """Wait for pending saves. Raises UserError if the last one failed."""
-
-
-class NoStore(Store):
-    """A store that persists nothing."""
-
-    def __init__(self) -> None:
-        self.incarnations = IncarnationLog()
 
     def load(self) -> StoredState | None:
         return None
 
     def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
-        pass
+        """Durably record a finalized slot. Raises Fenced, or UserError if the write fails."""
 
     def save(self, run: Snapshot, at_once: bool = False) -> None:
-        pass
+        """Save a snapshot incrementally in the background. ``at_once`` ignores the save interval. Raises Fenced."""
 
     def close(self) -> None:
-        pass
+        """Wait for pending saves. Raises UserError if the last one failed."""
 
 
 class FileStore(Store):
@@ -197,6 +172,7 @@ class FileStore(Store):
         self, folder: Path, every: int = 1, parts: TensorFiles | None = None, disk: DiskPolicy | None = None
     ) -> None:
         """Open the store. ``parts`` defaults to tensor files in the same folder. Raises UserError if it is unusable."""
+        super().__init__()
         self._folder = folder
         self._every = every
         try:
