@@ -18,7 +18,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.generate_catalog import inspected_base, values_of
 from torchtitan_diloco.titan.model.spec import is_model_of_base, island_base, run_model
 from torchtitan_diloco.titan.own_code.classes import class_of, extended, is_own, reads_own_data
-from torchtitan_diloco.titan.sections import changed_keys, config_class, refused_by_torchtitan, require_places
+from torchtitan_diloco.titan.sections import changed_keys, refused_by_torchtitan, require_places
 from torchtitan_diloco.util.versions import V04
 
 
@@ -29,11 +29,7 @@ def trainer_config(
     base: Any = None,
     checkpoint_cls: type | None = None,
     metrics_cls: type | None = None,
-    optimizer_cls: type | None = None,
-    lr_scheduler_cls: type | None = None,
     validator_cls: type | None = None,
-    profiler_cls: type | None = None,
-    loss_cls: type | None = None,
     **replace: Any,
 ) -> Any:
     """An instance of ``cls``, a subclass of ``torchtitan.trainer.Trainer.Config``.
@@ -45,8 +41,8 @@ def trainer_config(
         cls: Config class of the trainer.
         config: Checked configuration. Paths in it are resolved against the working directory.
         base: The `island_base` whose parts the result takes over; by default a new one.
-        checkpoint_cls, metrics_cls, ...: Component classes in place of TorchTitan's, each a subclass with a nested
-            ``Config`` of its own (or that ``Config``); filled from ``config`` like TorchTitan's own.
+        checkpoint_cls, metrics_cls, validator_cls: Component classes in place of TorchTitan's, each a subclass with
+            a nested ``Config`` of its own (or that ``Config``); filled from ``config`` like TorchTitan's own.
         replace: Fields of ``cls`` given as they are, for instance ``dataloader=MyLoader.Config(...)``.
 
     Raises:
@@ -80,10 +76,10 @@ def trainer_config(
     if "loss" not in given:
         vocabulary = given["model_spec"].model.vocab_size
         unchanged = base and inspected_base(config)  # `run_model` may have resized the model of ``base``
-        if base and loss_cls is None and (is_model_of_base(config, unchanged) or own_loss(config)):
+        if base and (is_model_of_base(config, unchanged) or own_loss(config)):
             given["loss"] = _with_vocabulary(base.loss, vocabulary, config, unchanged)
         else:
-            inner = config_class(loss_cls or CrossEntropyLoss)(global_vocab_size=vocabulary)
+            inner = CrossEntropyLoss.Config(global_vocab_size=vocabulary)
             given["loss"] = ChunkedLossWrapper.Config(loss_fn=inner)
         if isinstance(loss := given["loss"], ChunkedLossWrapper.Config):  # it needs chunks of equal size
             length = c.training.seq_len // c.parallelism.context_parallel_degree
@@ -92,14 +88,7 @@ def trainer_config(
             raise UserError("loss.num_chunks: the loss of job.base is not chunked; remove this key")
     if c.loss.z_loss:
         given["loss"] = with_z_loss(given["loss"], c.loss.z_loss)
-    classes = {
-        "checkpoint": checkpoint_cls,
-        "metrics": metrics_cls,
-        "optimizer": optimizer_cls,
-        "lr_scheduler": lr_scheduler_cls,
-        "validator": validator_cls,
-        "profiler": profiler_cls,
-    }
+    classes = {"checkpoint": checkpoint_cls, "metrics": metrics_cls, "validator": validator_cls}
     if validator_cls and base and base.validator and reads_own_data(base.validator):
         classes["validator"] = OwnValidator
         _require_validation_places(config, base)

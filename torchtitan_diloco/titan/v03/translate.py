@@ -71,7 +71,7 @@ def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], giv
     )
     fill("comm", CommConfig, c.comm)
     fill("metrics", classes["metrics"] or MetricsProcessor, c.metrics)
-    fill("profiler", classes["profiler"] or Profiler, c.profiling)
+    fill("profiler", Profiler, c.profiling)
     loading = initial_load(c.checkpoint, keeps=is_user_base(c.job.base))
     fill("checkpoint", classes["checkpoint"] or CheckpointManager, c.checkpoint, **loading)
     fill(
@@ -83,7 +83,7 @@ def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], giv
     )
     is_muon = c.optimizer.name == "Muon" and before.get("optimizer.name") != "Muon"
     adam = GroupedOptimizers if c.optimizer.param_groups else OptimizersContainer
-    container = classes["optimizer"] or (MuonOptimizers if is_muon else adam)
+    container = MuonOptimizers if is_muon else adam
     groups = _param_groups(c, base, before)
     fill(
         "optimizer",
@@ -92,7 +92,7 @@ def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], giv
         param_groups=groups,
         **container_options(c, container, len(groups)),
     )
-    fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
+    fill("lr_scheduler", LRSchedulersContainer, c.lr_scheduler)
     if "dataloader" not in given:
         given["dataloader"] = _loader(c, "training", base and base.dataloader, before)
     loaders = {}

@@ -100,7 +100,7 @@ def fill_fields(
         backend = own.comm.backend
     fill("comm", CommConfig, c.comm, backend=backend)
     fill("metrics", classes["metrics"] or MetricsProcessor, c.metrics)
-    fill("profiler", classes["profiler"] or Profiler, c.profiling)
+    fill("profiler", Profiler, c.profiling)
     loading = initial_load(c.checkpoint, keeps=bool(own and own.checkpointer))
     fill("checkpointer", classes["checkpoint"] or CheckpointManager, c.checkpoint, **loading)
     fill(
@@ -114,11 +114,11 @@ def fill_fields(
         given["debug"].distinct_seed_mesh_axes.append("dp_shard")
     adam = GroupedOptimizers if c.optimizer.param_groups else OptimizersContainer
     is_muon = c.optimizer.name == "Muon" != before.get("optimizer.name")
-    container = classes["optimizer"] or (optim.MuonOptimizers if is_muon else adam)
+    container = optim.MuonOptimizers if is_muon else adam
     groups = _optimizers(c, base, before)
     section = c.optimizer if own and is_own(own.optim.optimizer) else None
     fill("optimizer", container, section, optimizers=groups, **container_options(c, container, len(groups)))
-    fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
+    fill("lr_scheduler", LRSchedulersContainer, c.lr_scheduler)
     update = optim.Optim.Config
     if own and "_update" in overridden(class_of(own.optim)):  # ours replaces the update, so it goes beneath
         theirs: Any = type(own.optim)
