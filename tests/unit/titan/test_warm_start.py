@@ -238,13 +238,12 @@ def test_torchtitans_loader_resumes_only_with_the_same_rank_count(tmp_path: Path
     assert go_on_reading(corpus, str(tmp_path), held).endswith("has no position for this data loader")
 
 
-def test_a_warm_start_restores_the_data_positions_of_all_islands(tmp_path: Path) -> None:
+def test_a_warm_start_restores_the_saved_streams_and_begins_the_others(tmp_path: Path) -> None:
     loader = Shares({"source/0": 7})
     dcp.save({"dataloader": loader}, checkpoint_id=str(tmp_path), no_dist=True)
-    (tmp_path / "outer.json").write_text('{"outer": {"positions": {"source/0": 5, "source/1": 6}}}')
     fresh = Shares({"source/0": 0, "source/1": 0, "source/2": 0})
     assert go_on_reading(fresh, str(tmp_path), names_in(str(tmp_path))) == ""
-    assert fresh.positions() == {"source/0": 7, "source/1": 6, "source/2": 0}
+    assert fresh.positions() == {"source/0": 7, "source/1": 0, "source/2": 0}
     fresh.refusal = "data.seed: was 0 in the checkpoint and is 1 now"
     assert go_on_reading(fresh, str(tmp_path), names_in(str(tmp_path))) == fresh.refusal
 

@@ -4,7 +4,6 @@ TorchTitan loads them through ``checkpoint.initial_load_*`` if the island has no
 errors, and ``branch`` then replaces one island's weights and data positions by those of its run.
 """
 
-import json
 import logging
 import os
 from collections.abc import Collection, Mapping, Sequence
@@ -23,8 +22,6 @@ from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.muon import Muon
-from torchtitan_diloco.outer.samples.assignment import furthest
-from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, Stored
 from torchtitan_diloco.store.commit_marker import broken
 from torchtitan_diloco.store.dcp_metadata import first_failure, stored_keys
@@ -319,18 +316,8 @@ def go_on_reading(loader: Any, folder: str, held: set[str], group: dist.ProcessG
     except UserError as error:  # saved for a different corpus or sample order
         return str(error)
     if assign is not None:
-        by_all = _positions_of_run(Path(folder))
-        assign(begin | furthest(by_all, loader.positions()))
+        assign(begin | loader.positions())
     return ""
-
-
-def _positions_of_run(folder: Path) -> dict[str, int]:
-    """Return the whole run's stream positions, if an island wrote the checkpoint."""
-    try:
-        description = json.loads(StepPaths(folder).description.read_text())
-    except FileNotFoundError:
-        return {}
-    return run_positions(description.get("outer", description))
 
 
 class _MatchedAdapter:
