@@ -338,7 +338,7 @@ class VirtualClient(HubTransport):
             self._session.heartbeat()
 
     def follow(self, state: OuterState, gated: bool, prepare: Any) -> Follower:
-        self._connection.follow()
+        self._connection.following = True
         return VirtualFollower(self, state, gated, prepare)
 
     def withdraw(self) -> None:

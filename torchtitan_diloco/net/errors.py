@@ -11,7 +11,6 @@ import msgspec
 from torchtitan_diloco import __version__
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.net.protocol import PROTOCOL
-from torchtitan_diloco.outer.description import parse_description
 
 Kind = Literal[
     "malformed", "refused", "stranger", "gone", "forbidden", "unseated", "untrusted", "busy", "rolled_back", "other_run",
@@ -107,8 +106,3 @@ def parse_natural(text: str, name: str) -> int:
     if not text.isascii() or not text.isdigit() or len(text) > 15:
         raise RequestError("malformed", f"{name} is {text!r}, not a number")
     return int(text)
-
-
-def checked_description(state: Any, fragments: int) -> dict[str, Any]:
-    """Check a description from ``OuterState.describe``. Raises ValueError, TypeError or KeyError."""
-    return dict(parse_description(state, fragments))

@@ -26,7 +26,7 @@ from torchtitan_diloco.config.schema.semi_sync import (
 )
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import OtherRelease
-from torchtitan_diloco.net.errors import Busy, RequestError, checked_description
+from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.outer_factory import (
     build_codec,
@@ -39,6 +39,7 @@ from torchtitan_diloco.net.outer_factory import (
     with_lr_factors,
 )
 from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.description import parse_description
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec, averaged_names
 from torchtitan_diloco.outer.history.amendments import TOKENS, differences, differing_values
 from torchtitan_diloco.outer.history.rollback import generation_of, standing
@@ -444,7 +445,7 @@ class Hello:
         """Parse a join request. Raises ValueError, KeyError, TypeError, ArithmeticError, MissingPlugin or OtherRelease."""
         join = Join.from_json(data)
         spec = RunSpec.from_json(join.spec | {"run_id": run_id})
-        state = checked_description(join.state, len(spec.sizes))
+        state = parse_description(join.state, len(spec.sizes))
         return cls(
             member, spec, join.step, state, join.overdue is True, join.amend is True,
             join.rejoins is True, join.record_bytes, join.defaults, join.folder_id, join.started,

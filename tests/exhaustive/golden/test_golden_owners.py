@@ -128,7 +128,7 @@ FAULTS = [
     Fault("an owner's residual survives a heal", merger, "self._residuals[fragment] = {}", "pass", HEALING),
     Fault("what an encoding has lost is not kept", merger, "candidates[j] = buffer_pool.empty(result.plan.numel)",
           "pass", FAILING),
-    Fault("slices merged with other weights", merger, "ordered_shares = weights_of(ordered, self._weight)",
+    Fault("slices merged with other weights", merger, "ordered_shares = weights_of(ordered, self.weight)",
           "ordered_shares = weights_of(ordered, 'equal')", FAILING),
     Fault("noise of the delta's encoding again", merger, SEED, "fragment, self._island", NOISY),
     Fault("noise of another owner", merger, SEED, "len(self._plans) + fragment, 0", NOISY),

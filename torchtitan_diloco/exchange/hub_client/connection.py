@@ -155,9 +155,6 @@ class Connection:
         self.stopped = threading.Event()
         self.closed = threading.Event()
 
-    def open(self, link: Link) -> None:
-        self.link = link
-
     @property
     def url(self) -> str:
         return self.link.url if self.link else "?"
@@ -206,15 +203,9 @@ class Connection:
     def _state_moved(self, size: int) -> None:
         if not self.following:  # the training loop is waiting for this transfer
             self.mark_alive()
-        self.set_progress(time.monotonic())
+        self.last_progress = time.monotonic()
         if self.stopped.is_set():
             raise Resumable("stopped while transferring the run's state")
-
-    def follow(self) -> None:
-        self.following = True
-
-    def set_progress(self, when: float) -> None:
-        self.last_progress = when
 
     def deadline(self) -> Deadline:
         return Deadline(self.patience_s, lambda: self.last_progress)
@@ -222,9 +213,6 @@ class Connection:
     def mark_alive(self) -> None:
         """Record loop activity. Heartbeats carry its age, and the hub drops the island at ``hub.hang_timeout_s``."""
         self.last_alive = time.monotonic()
-
-    def show(self, waiting: Waiting | None) -> None:
-        self.waiting = waiting
 
     def pause(self, seconds: float) -> None:
         """Sleep between attempts. Raises Resumable after a stop request."""

@@ -190,7 +190,7 @@ class Session:
                 if error.kind == "rolled_back":
                     raise LineageSuperseded(str(error)) from None
                 why = self._connection.retry_policy.hear(error, member=self.admitted)
-            self._connection.show(Waiting(f"the hub at {self._connection.url}", since, why))
+            self._connection.waiting = Waiting(f"the hub at {self._connection.url}", since, why)
             self._connection.pause(pause)
             pause = min(2 * pause, SLOWEST_RETRY_S)
 
@@ -229,9 +229,9 @@ class Session:
                 continue
             if reply.awaited is Awaited.STATE:
                 deadline.restart()
-                self._connection.show(WaitingForState(reply.why, began, "reported by the hub"))
+                self._connection.waiting = WaitingForState(reply.why, began, "reported by the hub")
             else:
-                self._connection.show(Waiting(reply.why, began, "reported by the hub"))
+                self._connection.waiting = Waiting(reply.why, began, "reported by the hub")
             # A changed request would cancel a state that is on its way through a spool, in either direction.
             lacks_islands = reply.awaited is Awaited.FOUNDERS and not has_sent_state
             has_waited = lacks_islands and time.time() - began > self.found_after_s
@@ -296,7 +296,7 @@ class Session:
             self._enter(self.published, self._connection.deadline())
             if self.admitted:
                 self.admit(self.published.slot)
-            self._connection.show(None)
+            self._connection.waiting = None
 
     def _start_thread(self, name: str, call: Callable[[], None]) -> None:
         start_thread(name, call, on_failure=end_training_unless(self._connection.closed.is_set))

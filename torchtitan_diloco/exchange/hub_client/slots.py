@@ -179,7 +179,7 @@ class SlotExchange:
                 raise
 
         outcome = self._session.retry(attempt, None)
-        self._connection.show(None)
+        self._connection.waiting = None
         self._finish(offer, outcome)
 
     def _fail(self, error: BaseException) -> None:
@@ -219,7 +219,7 @@ class SlotExchange:
                 target = tuple(reply.islands) or "the hub"
                 why = f"{reply.phase} of slot {slot}, through the hub at {self._connection.url}"
                 late = tuple(reply.islands) if reply.phase == "headers" else ()
-                self._connection.show(Waiting(target, since, why, slot, late=late))
+                self._connection.waiting = Waiting(target, since, why, slot, late=late)
                 with self._changed:
                     offer.uploaded = not reply.missing
                     self._changed.notify_all()

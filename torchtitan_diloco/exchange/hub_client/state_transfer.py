@@ -244,7 +244,9 @@ class StateTransfer:
             if passes[-1].settled:
                 admitted = retry(admit, deadline)  # the others have trained on
                 break
-            self._connection.show(Waiting("the others", time.time(), "a slot began before this island came"))
+            self._connection.waiting = Waiting(
+                "the others", time.time(), "a slot began before this island came"
+            )
             self._connection.pause(RETRY_S)
         self._done()
         heals = tuple(heal for each in passes for heal in each.joined.heals)
@@ -276,8 +278,8 @@ class StateTransfer:
     def _download(self, state: OuterState, joining: bool) -> DownloadedState:
         """Copy the hub's state into ``state``; a member needs only the newer fragments."""
         began = time.monotonic()
-        self._connection.show(
-            Waiting(f"the hub at {self._connection.url}", time.time(), "its state", is_download=True)
+        self._connection.waiting = Waiting(
+            f"the hub at {self._connection.url}", time.time(), "its state", is_download=True
         )
         is_resumed = self._offered is not None
         offered = self._offered or StateOffer.from_json(self._connection.ask("GET", "/state"))
@@ -295,7 +297,9 @@ class StateTransfer:
                 received += self._downloader.take(state, offered.to_json(), get, joining, self._clock)
                 self.log.took_state()
         except ValueError as error:
-            self._connection.set_progress(last_progress)  # a corrupt state is discarded, so it is no progress
+            self._connection.last_progress = (
+                last_progress  # a corrupt state is discarded, so it is no progress
+            )
             raise Unreachable(f"the hub's state arrived damaged: {error}") from error
         except Unreachable:
             has_begun = is_resumed or self._connection.last_progress > last_progress
@@ -347,7 +351,7 @@ class StateTransfer:
 
     def _done(self) -> None:
         self._downloader.done()
-        self._connection.show(None)
+        self._connection.waiting = None
 
 
 class EarlyDownload:

@@ -129,7 +129,7 @@ class HubTransport(DecoupledTransport):
         self._may_idle = self._has_own_offline_timeout and not hello.finished
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
         self._session.activity = self.activity if self.is_prompt else None
-        self._connection.open(self.connect(hello))
+        self._connection.link = self.connect(hello)
         early = self.early_download.hand_over(self._connection.pause) if self.early_download else None
         try:
             self._session.join(hello, state)
@@ -259,7 +259,7 @@ class HubTransport(DecoupledTransport):
     def follow(
         self, state: OuterState, gated: bool, prepare: Callable[[int, torch.Tensor], None]
     ) -> Follower:
-        self._connection.follow()
+        self._connection.following = True
         self.log.may_skip &= not gated
         return Follower(self, state, gated=gated, prepare=prepare)
 

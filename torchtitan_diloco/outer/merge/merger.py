@@ -135,7 +135,7 @@ class Merger:
     ) -> None:
         self._codec = codec
         self._result_codec = result_codec or codec
-        self._weight: Weight = weight
+        self.weight: Weight = weight
         self._fragments = fragments
         self._slices = slices
         self._groups = [self._group(fragment) for fragment in fragments]
@@ -168,10 +168,6 @@ class Merger:
     def _ranges_by_slice(self, fragment: Fragment) -> list[list[tuple[int, int]]]:
         edges = fragment.buffer_edges
         return [list(split_at(edges, *each)) for each in cut_slices(fragment.numel, self.unit, self._slices)]
-
-    @property
-    def weight(self) -> Weight:
-        return self._weight
 
     @property
     def unit(self) -> int:
@@ -212,7 +208,7 @@ class Merger:
     ) -> tuple[Merged, list[float]]:
         """Set up the weighted mean of whole payloads, which the outer step computes. Return it and the weights."""
         self._candidates.pop(fragment, None)
-        return mean(contributions, self._weight, self._plans[fragment])
+        return mean(contributions, self.weight, self._plans[fragment])
 
     def sizes(self, fragment: int, slot: int = 0, chosen: Collection[str] = ()) -> tuple[int, ...]:
         """Return the byte size of each encoded slice. A payload concatenates the slices."""
@@ -234,16 +230,16 @@ class Merger:
         """
         plan = self._plans[fragment]
         ranges = [j for each in slices for j in self._groups[fragment][each]]
-        shares = weights_of(contributions, self._weight)
+        shares = weights_of(contributions, self.weight)
         is_lossless = self._codec.is_plain and self._result_codec.is_plain
         if is_lossless and len(ranges) == len(plan.slices):  # the mean is its own encoding
             self._candidates[fragment] = (slot, {})
-            merged, _ = mean(contributions, self._weight, plan)
+            merged, _ = mean(contributions, self.weight, plan)
             return merged.whole().view(torch.uint8), shares
 
         # Floating-point sums depend on their order.
         ordered = sorted(contributions, key=lambda c: c.island)
-        ordered_shares = weights_of(ordered, self._weight)
+        ordered_shares = weights_of(ordered, self.weight)
         sources = [plan.slices[j] for j in ranges]
         results = [self._result_plans[fragment].slices[j] for j in ranges]
         source_bytes = [source.nbytes for source in sources]
@@ -332,11 +328,11 @@ class ForwardingMerger(Merger):
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:
         ordered = sorted(contributions, key=lambda c: c.island)
-        weights = bytearray().join(map(_PACKED_WEIGHT.pack, weights_of(ordered, self._weight)))
+        weights = bytearray().join(map(_PACKED_WEIGHT.pack, weights_of(ordered, self.weight)))
         parts = [*(c.payload for c in ordered), torch.frombuffer(weights, dtype=torch.uint8)]
         result = buffer_pool.empty(sum(part.nbytes for part in parts), torch.uint8)
         self._candidates[fragment] = (slot, {})
-        return torch.cat(parts, out=result), weights_of(contributions, self._weight)
+        return torch.cat(parts, out=result), weights_of(contributions, self.weight)
 
     def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
         plan = self._plans[fragment]

@@ -211,7 +211,7 @@ class TensorMerger(Merger):
         contributions = sorted(contributions, key=lambda c: c.island)
         schedule, kept, residuals = self._policy.moments, self._residuals[fragment], dict[int, torch.Tensor]()
         chosen = [name for name in MOMENTS if any(c.moments.get(name) for c in contributions)]
-        weights, sizes = weights_of(contributions, self._weight), self.result_sizes(fragment, slot, chosen)
+        weights, sizes = weights_of(contributions, self.weight), self.result_sizes(fragment, slot, chosen)
         sent = [schedule.sent(fragment, slot, c.moments) for c in contributions]
         senders = {name: self._senders(name, contributions) for name in schedule.averaged(slot, chosen)}
         batches = [c.tokens / max(1, c.steps) for c in contributions]
@@ -287,7 +287,7 @@ class TensorMerger(Merger):
         """Return the weights in a moment's average, by the index of each contribution that has the moment."""
         all_have_it = not self._policy.moments.hub_clock
         senders = {k: c for k, c in enumerate(contributions) if all_have_it or c.moments.get(name)}
-        return dict(zip(senders, weights_of(list(senders.values()), self._weight), strict=True))
+        return dict(zip(senders, weights_of(list(senders.values()), self.weight), strict=True))
 
     def _merge_tensors(
         self,

@@ -252,14 +252,9 @@ class WarmStart(CheckpointManager):
         if lost := [name for name in unknown_to_hf(self.sd_adapter, state_dict) if name not in buffers]:
             raise UserError(
                 f"checkpoint.initial_load_in_hf: TorchTitan has no Hugging Face name for "
-                f"{first_and_count(lost)} of this model; "
+                f"{first_names(lost, 1)} of this model; "
                 "give a checkpoint in TorchTitan's format"
             )
-
-
-def first_and_count(names: Sequence[str]) -> str:
-    """Format the first name and the number of remaining ones."""
-    return first_names(names, 1)
 
 
 def _require_undamaged(folder: Path, ranks: Ranks, anchors_only: bool = False) -> None:

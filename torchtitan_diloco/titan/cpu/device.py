@@ -62,16 +62,9 @@ class CpuDeviceModule:
     def empty_cache(self) -> None:
         """Do nothing: there is no host allocator cache to empty."""
 
-    def set_device(self, device: Any) -> None:
-        """There is one CPU device."""
-
     def current_device(self) -> int:
         """Always 0."""
         return 0
-
-    def device_count(self) -> int:
-        """Always 1, whatever the local rank."""
-        return 1
 
 
 class GlooCollectives:

@@ -37,7 +37,7 @@ from torchtitan_diloco.store.commit_marker import broken
 from torchtitan_diloco.store.dcp_metadata import RepeatedReader
 from torchtitan_diloco.store.model_record import BOS, LONGEST_SEQUENCE, ModelRecord
 from torchtitan_diloco.titan.api import ComplexRoPE, CosSinRoPE, Module
-from torchtitan_diloco.titan.checkpoint.warm_start import first_and_count, unknown_to_hf
+from torchtitan_diloco.titan.checkpoint.warm_start import unknown_to_hf
 from torchtitan_diloco.titan.model.identity import architecture, tokenizer_identity
 from torchtitan_diloco.titan.model.scoring import build_model
 from torchtitan_diloco.titan.model.shape import shape_of
@@ -308,7 +308,7 @@ class TrainedModel:
         parameters, buffers = self.model.without_hf_name()
         if lost := parameters or [name for name in buffers if BUFFERS not in name]:
             raise NotForTransformers(
-                f"TorchTitan has no Hugging Face name for {first_and_count(lost)} of this model"
+                f"TorchTitan has no Hugging Face name for {first_names(lost, 1)} of this model"
             )
         if buffers:
             raise NotForTransformers(

@@ -11,7 +11,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 
 def test_a_foreign_reply_to_a_heartbeat_counts_as_an_outage():
     connection, replies = Connection(0, "", 1.0), iter([{"login": "required"}, {"member": True}])
-    connection.open(SimpleNamespace(beat=lambda body: next(replies)))
+    connection.link = SimpleNamespace(beat=lambda body: next(replies))
     session = Session(connection, 1.0, False, lambda: True)
     session.published = SimpleNamespace(slot=0)
     with pytest.raises(Unreachable, match="not the hub's"):
