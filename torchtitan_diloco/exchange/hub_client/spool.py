@@ -18,11 +18,10 @@ from typing import Any
 import torch
 from msgspec import UNSET
 
-from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.http import Link
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.exchange.transport import Hello, Merge, register_transport
+from torchtitan_diloco.exchange.transport import Hello, register_transport
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import state_key
@@ -663,15 +662,6 @@ class SpoolTransport(HubTransport):
     can_return = False  # the hub takes later files of an incarnation that has left for replays
     passes = 1  # the island learns of newer commits with its first slot
 
-    def __init__(
-        self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
-    ) -> None:
-        if not transport.dir:
-            raise UserError(
-                'transport.dir is empty: with transport.kind = "spool" it names the folder that is mirrored to the hub'
-            )
-        super().__init__(island, lighthouse, transport, merge)
-
     @property
     def offline_s(self) -> float:
         link = self._connection.link
@@ -682,7 +672,10 @@ class SpoolTransport(HubTransport):
         return f"the hub through the spool {self._connection.url}"
 
     def _require_address(self) -> None:
-        """Skip the check: a spool needs no address."""
+        if not self._config.dir:
+            raise UserError(
+                'transport.dir is empty: with transport.kind = "spool" it names the folder that is mirrored to the hub'
+            )
 
     def connect(self, hello: Hello) -> Link:
         def holds() -> dict[str, Any]:
