@@ -319,36 +319,16 @@ class RunSpec:
         )
 
     def to_json(self) -> dict[str, Any]:
-        return {
-            "run_id": self.run_id,
-            "settings": dict(self.settings),
-            "sizes": list(self.sizes),
-            "tensors": [[[name, list(shape)] for name, shape in fragment] for fragment in self.tensors],
-            "buffers": list(self.buffers),
-            "hand_over": self.hand_over,
-            "package": self.package,
-            "defaults": dict(self.defaults),
-        }
+        data: dict[str, Any] = to_builtins(self)
+        return data
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "RunSpec":
         """Parse a spec. Raises ValueError if it is incomplete or unusable for merging, MissingPlugin and OtherRelease."""
         try:
-            tensors = tuple(
-                tuple((str(name), tuple(map(int, shape))) for name, shape in fragment)
-                for fragment in data.get("tensors", ())
-            )
-            sizes = [sum(prod(shape) for _, shape in fragment) for fragment in tensors] or data["sizes"]
-            spec = cls(
-                str(data["run_id"]),
-                dict(data["settings"]),
-                tuple(int(size) for size in sizes),
-                bool(data["hand_over"]),
-                tensors,
-                convert(data.get("buffers", ()), tuple[str, ...]),
-                str(data.get("package", ""))[:200],
-                convert(data.get("defaults", {}), dict[str, Any]),
-            )
+            spec: RunSpec = convert(data, cls)
+            sizes = tuple(sum(prod(shape) for _, shape in fragment) for fragment in spec.tensors)
+            spec = replace(spec, sizes=sizes or spec.sizes, package=spec.package[:200])
             if not 1 <= len(spec.sizes) <= MOST_FRAGMENTS or min(spec.sizes) < 1:
                 raise ValueError(f"{len(spec.sizes)} fragments, or an empty one")
             if sum(spec.sizes) > MOST_VALUES:
