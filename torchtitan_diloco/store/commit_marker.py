@@ -108,7 +108,7 @@ def hashed(path: Path) -> tuple[int, str]:
 def write_marker(folder: Path, seal: CommitMarker) -> None:
     """Commit the checkpoint in ``folder``. Raises OSError."""
     content = {"format": FORMAT, **asdict(seal)}
-    text = json.dumps({**content, "checksum": _checksum(content)}, indent=1)
+    text = json.dumps({**content, "checksum": json_checksum(content)}, indent=1)
     write_whole(StepPaths(folder).commit_marker, [text.encode()])
 
 
@@ -116,7 +116,7 @@ def read_marker(folder: Path) -> CommitMarker:
     """Read the commit marker. Raises ValueError if it is missing or invalid."""
     try:
         content = json.loads(StepPaths(folder).commit_marker.read_bytes())
-        if content.pop("checksum") != _checksum(content):
+        if content.pop("checksum") != json_checksum(content):
             raise ValueError
         if content.pop("format") != FORMAT:
             raise ValueError
@@ -128,7 +128,7 @@ def read_marker(folder: Path) -> CommitMarker:
         raise ValueError(f"its {StepPaths.commit_marker} is damaged, or from another release") from None
 
 
-def _checksum(content: Mapping[str, Any]) -> str:
+def json_checksum(content: Mapping[str, Any]) -> str:
     return xxhash.xxh3_64_hexdigest(json.dumps(content, sort_keys=True).encode())
 
 

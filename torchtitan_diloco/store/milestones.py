@@ -26,7 +26,7 @@ from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.history.lineage import State as Description
 from torchtitan_diloco.outer.history.lineage import is_ancestor
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.store.commit_marker import Files, set_aside
+from torchtitan_diloco.store.commit_marker import Files, json_checksum, set_aside
 from torchtitan_diloco.store.folder import (
     DELETED,
     DISCARDED,
@@ -122,7 +122,7 @@ def read_milestone(path: Path) -> Milestone:
         content = json.loads(StepPaths(path).manifest.read_bytes())
         found = content["format"]
         checksum = content.pop("checksum")
-        if found in READABLE and checksum == _checksum(content):
+        if found in READABLE and checksum == json_checksum(content):
             if found == 1 and content["hub"]:
                 content["hub"]["spec"] = migrate_terms(content["hub"]["spec"])
             files = {name: (size, digest) for name, (size, digest) in content["files"].items()}
@@ -248,7 +248,7 @@ class MilestoneWriter:
             content = json.loads(json.dumps(content))  # the checksum covers what a reader sees
             write_whole(
                 StepPaths(unfinished).manifest,
-                [json.dumps({**content, "checksum": _checksum(content)}).encode()],
+                [json.dumps({**content, "checksum": json_checksum(content)}).encode()],
             )
             if is_final:
                 _mark_final(unfinished)
@@ -314,10 +314,6 @@ def link_or_copy(source: Path, target: Path) -> None:
     except OSError:
         shutil.copyfile(source, target)
         sync(target)
-
-
-def _checksum(content: Mapping[str, Any]) -> str:
-    return xxhash.xxh3_64_hexdigest(json.dumps(content, sort_keys=True).encode())
 
 
 class MilestoneCommandProgress(msgspec.Struct):

@@ -15,7 +15,7 @@ import msgspec
 import xxhash
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.store.commit_marker import Files
+from torchtitan_diloco.store.commit_marker import Files, json_checksum
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.migrations.settings import migrate_record_settings
 from torchtitan_diloco.util.files import write_whole
@@ -60,7 +60,7 @@ class ModelRecord:
             "tokenizer": {name: xxhash.xxh3_128_hexdigest(data) for name, data in self.tokenizer.items()},
         }
         files = {f"{StepPaths.tokenizer}/{name}": data for name, data in self.tokenizer.items()}
-        content["checksum"] = _checksum(content)
+        content["checksum"] = json_checksum(content)
         files[StepPaths.model_record] = json.dumps(content, indent=1).encode()
         for name, data in files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -81,7 +81,7 @@ class ModelRecord:
                 raise UserError(
                     f"{setting}: {StepPaths(folder).model_record} has format {content['format']!r}; upgrade torchtitan-diloco"
                 )
-            if content.pop("checksum") != _checksum(content):
+            if content.pop("checksum") != json_checksum(content):
                 raise ValueError(f"{StepPaths.model_record} does not match its checksum")
             if content["format"] == 1:
                 content["settings"] = migrate_record_settings(content["settings"])
@@ -112,7 +112,3 @@ class ModelRecord:
         if wrong := [name for name in record.tokenizer if name in folders or not _FILE_NAME.fullmatch(name)]:
             raise ValueError(f"{wrong[0]!r} is not the name of a tokenizer's file")
         return record
-
-
-def _checksum(content: dict[str, Any]) -> str:
-    return xxhash.xxh3_64_hexdigest(json.dumps(content, sort_keys=True).encode())

@@ -13,10 +13,11 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.journal import with_checksum
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.outer.history.amendments import differences
+from torchtitan_diloco.store.commit_marker import json_checksum
 from torchtitan_diloco.store.folder import HubPaths, StepPaths
 from torchtitan_diloco.store.hub_state import FORMAT, stored_terms
 from torchtitan_diloco.store.migrations.settings import migrate_settings
-from torchtitan_diloco.store.model_record import ModelRecord, _checksum
+from torchtitan_diloco.store.model_record import ModelRecord
 
 FIRST = "island 1 begins with the sequence ab at data.loader_ranks = 2"
 
@@ -74,7 +75,7 @@ def test_a_run_that_stored_no_chat_encoding_refuses_only_the_later_one() -> None
 
 def test_an_earlier_model_record_keeps_its_first_sequence(tmp_path: Path) -> None:
     content = {"format": 1, "identity": {}, "settings": {"first_sequence": FIRST}, "tokenizer": {}}
-    (tmp_path / StepPaths.model_record).write_text(json.dumps(content | {"checksum": _checksum(content)}))
+    (tmp_path / StepPaths.model_record).write_text(json.dumps(content | {"checksum": json_checksum(content)}))
     record = ModelRecord.read(tmp_path, {}, "checkpoint.folder")
     assert record is not None
     assert record.settings["first_sequence"] == {"island": 1, "digest": "ab", "loader_ranks": 2}
