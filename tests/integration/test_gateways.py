@@ -21,7 +21,7 @@ from tests.unit.compat.interface import RELEASED
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.hub.workers.process import PoolConfig
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.store.tape import read_script
 from torchtitan_diloco.workflows.export.checkpoints import newest
 from torchtitan_diloco.workflows.export.weights import export
@@ -109,7 +109,9 @@ def digests(island):
 
 def assert_same_outer_state(first, second, step):
     assert digests(first) == digests(second) and len(set(digests(first).values())) >= 2
-    (_, expected), (_, found) = (read_outer(island / f"checkpoint/step-{step}") for island in (first, second))
+    (_, expected), (_, found) = (
+        OuterParts().read(island / f"checkpoint/step-{step}") for island in (first, second)
+    )
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
@@ -245,14 +247,14 @@ def test_gateways_and_workers_give_the_same_bits_over_a_spool(runs):
     runs.train()
     plain, many, heals = runs.island("plain"), runs.island("many"), []
     assert_same_outer_state(plain, many, 8)
-    _, expected = read_outer(plain / "checkpoint/step-8")
+    _, expected = OuterParts().read(plain / "checkpoint/step-8")
     for lost in ([many / "checkpoint/step-8"], [many, runs.folder / "hub-many/results"]):
         for folder in lost:
             shutil.rmtree(folder)
         runs.add("many", "spool", settings, (2, 2, ""), pool=PoolConfig(1))
         runs.train()
         assert parts(many, 8) == 2
-        torch.testing.assert_close(read_outer(many / "checkpoint/step-8")[1], expected, rtol=0, atol=0)
+        torch.testing.assert_close(OuterParts().read(many / "checkpoint/step-8")[1], expected, rtol=0, atol=0)
         heals.append(events(many, "heal")[-1]["bytes"])
     assert 2 * heals[0] < heals[1] == sum(tensor.nbytes for tensor in expected.values())
 
@@ -269,7 +271,7 @@ def test_a_decoupled_run_replays_bit_for_bit_on_other_gateway_counts(runs):
     runs.train()
     for gateways in (1, 4):
         assert_same_outer_state(runs.island("g2"), runs.island(f"g{gateways}"), 16)
-    assert "exp_avg.1" in read_outer(runs.island("g4") / "checkpoint/step-16")[1]
+    assert "exp_avg.1" in OuterParts().read(runs.island("g4") / "checkpoint/step-16")[1]
 
 
 def test_sparseloco_gives_the_same_bits_on_every_transport_and_after_a_restart(runs):
@@ -289,7 +291,7 @@ def test_sparseloco_gives_the_same_bits_on_every_transport_and_after_a_restart(r
     assert parts(runs.island("resumed"), 12) == 2
     for name, number in itertools.product(("hub", "spool", "resumed"), (0, 1)):
         assert_same_outer_state(runs.island("one", number), runs.island(name, number), 12)
-    assert read_outer(runs.island("one") / "checkpoint/step-12")[1]["residual.0"].any()
+    assert OuterParts().read(runs.island("one") / "checkpoint/step-12")[1]["residual.0"].any()
     # A decoupled run starts with the first island to join, so the other may miss the first slots.
     late, early = sorted((digests(runs.island("decoupled", number)) for number in (0, 1)), key=len)
     assert late.items() <= early.items() and max(late) == max(early)

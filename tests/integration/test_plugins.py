@@ -13,7 +13,7 @@ from tests.helpers.plugins import FILES, PAGE, write_package
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.outer.registry import OUTER, TRANSPORT
 from torchtitan_diloco.store.milestones import list_milestones
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 
 SMALL = (
     "--model.n_layers 1 --model.dim 32 --model.n_heads 4 --model.n_kv_heads 2 --model.ffn_dim 48 "
@@ -87,7 +87,10 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
 
     run = train(tmp_path, config, f"{flags} --training.steps 20", "quickstart")
     assert len(run.common_digests()) >= 8 and not heals(run, 0) and not heals(run, 1)
-    assert "outer_momentum.1" in list_milestones(run.path / "syncer" / "milestones")[-1].load()[1]
+    assert (
+        "outer_momentum.1"
+        in OuterParts().read(list_milestones(run.path / "syncer" / "milestones")[-1].path)[1]
+    )
 
     # Island 1 has lost its latest checkpoint, and the hub now merges on a worker.
     shutil.rmtree(run.island(1) / "checkpoint" / "step-20")
@@ -149,7 +152,7 @@ def test_a_rule_whose_bits_differ_everywhere_neither_breaks_nor_forks_the_run(tm
     write_package(tmp_path, OUTER, "noisy", NOISY)
     flags += " --semi_sync.outer.name noisy --semi_sync.max_failed_slots 2"
     run = train(tmp_path, write_config(tmp_path, corpus), flags)
-    (first, one), (second, other) = (read_outer(run.island(i) / "checkpoint/step-20") for i in (0, 1))
+    (first, one), (second, other) = (OuterParts().read(run.island(i) / "checkpoint/step-20") for i in (0, 1))
     assert first["outer"]["fragments"] == second["outer"]["fragments"]
     assert first["outer"]["fragments"][0]["version"] >= 3 and heals(run, 1)
     assert one["outer_noise.0"].equal(other["outer_noise.0"])

@@ -19,7 +19,7 @@ from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.store.commit_marker import checkpoints
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.titan.checkpoint.saving import Ranks
 from torchtitan_diloco.titan.checkpoint.selection import choose_checkpoint
 
@@ -97,7 +97,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[P
 def test_unevenly_sharded_dimensions_resume_bitwise(folder: Path) -> None:
     for straight, resumed in zip(facts(folder, "straight"), facts(folder, "resumed"), strict=True):
         assert resumed["logged"] == straight["logged"][4:] and resumed["weights"] == straight["weights"]
-    ends = [read_outer(folder / name / "checkpoint" / "step-8") for name in ("straight", "resumed")]
+    ends = [OuterParts().read(folder / name / "checkpoint" / "step-8") for name in ("straight", "resumed")]
     assert ends[0] is not None and ends[1] is not None and ends[0][0] == ends[1][0]
     assert all(torch.equal(tensor, ends[1][1][name]) for name, tensor in ends[0][1].items())
 
@@ -151,10 +151,10 @@ def test_saved_by_2_islands_of_2_and_resumed_by(name: str, folder: Path) -> None
         before = range(1, SAVED_AT + 1) if island < len(SAVED) else ()
         assert steps_trained(run / f"island-{island}") == [*before, *range(SAVED_AT + 1, STEPS + 1)]
     # Saved before the first new slot, so the outer state still equals the original checkpoint's for any rank count.
-    before = read_outer(folder / "saved" / "island-0" / "checkpoint" / f"step-{SAVED_AT}")
+    before = OuterParts().read(folder / "saved" / "island-0" / "checkpoint" / f"step-{SAVED_AT}")
     assert before is not None and before[1]["momentum.0"].any()
     for island in range(len(ranks)):
-        after = read_outer(run / f"island-{island}" / "checkpoint" / f"step-{SAVED_AT + SAVE_EVERY}")
+        after = OuterParts().read(run / f"island-{island}" / "checkpoint" / f"step-{SAVED_AT + SAVE_EVERY}")
         assert after is not None and after[1].keys() == before[1].keys()
         assert all(torch.equal(tensor, before[1][name]) for name, tensor in after[1].items())
     report = audit_run([run])

@@ -20,7 +20,7 @@ from tests.helpers.doc_pages import blocks, commands
 from tests.helpers.timeouts import HANG_S, until
 from tests.slurm.login_node import LoginNode
 from tests.slurm.test_two_clusters import clusters, wan  # noqa: F401
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 
 PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 BUDGET = 150_000
@@ -130,7 +130,7 @@ def test_the_run_finishes_although_all_jobs_end_and_the_stale_site_starts_first(
     final = json.loads(
         logins[0]("sh", "-c", "torchtitan-diloco eval outputs/llama3_8b --json 2>/dev/null", timeout_s=HANG_S)
     )
-    description, tensors = read_outer(logins[0].folder / final["checkpoint"])
+    description, tensors = OuterParts().read(logins[0].folder / final["checkpoint"])
     anchors = torch.cat([values for name, values in tensors.items() if name.startswith("anchor.")])
     assert torch.equal(anchors.sort().values, torch.cat([t.flatten() for t in first.values()]).sort().values)
     # The budget is a mean over the parameters, and a stop costs each fragment another number of steps.

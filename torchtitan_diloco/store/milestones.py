@@ -16,12 +16,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import xxhash
 
-from torchtitan_diloco.errors import Damaged, Finding, UserError
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.history.lineage import State as Description
 from torchtitan_diloco.outer.history.lineage import is_ancestor
@@ -40,9 +40,6 @@ from torchtitan_diloco.store.folder import (
 )
 from torchtitan_diloco.store.migrations.settings import migrate_terms
 from torchtitan_diloco.util.files import sync, write_whole
-
-if TYPE_CHECKING:
-    from torchtitan_diloco.store.outer_state import Allocate, State
 
 logger = logging.getLogger(__name__)
 
@@ -74,21 +71,6 @@ class Milestone:
     @property
     def nbytes(self) -> int:
         return sum(size for size, _ in self.files.values())
-
-    def load(self, tensors: bool = True, allocate: "Allocate | None" = None) -> "State":
-        """Read the description and the tensors; see ``OuterParts.read``. Raises UserError."""
-        from torchtitan_diloco.store.outer_state import OuterParts  # slow: imports torch
-
-        if tensors:
-            self.require_files()
-        try:
-            state = OuterParts().read(self.path, tensors, allocate)
-        except UserError as error:
-            why = error.problem if isinstance(error, Damaged) else Finding.of(error).message
-            raise UserError(f"{why}; choose another milestone") from error
-        if state is None:
-            raise UserError(f"the milestone {self.path} has no outer state; choose another milestone")
-        return state
 
     def require_files(self) -> None:
         """Raise UserError if a file is missing, as it is when the hub's workers have disks of their own."""

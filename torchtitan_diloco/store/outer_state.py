@@ -251,8 +251,3 @@ def _link(source: Path, target: Path) -> bool:
 def write_outer(folder: Path, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
     """Write outer state without sharing files with earlier saves. Raises OSError."""
     OuterParts().write(folder, (description, tensors))
-
-
-def read_outer(folder: Path, tensors: bool = True) -> State | None:
-    """See ``OuterParts.read``."""
-    return OuterParts().read(folder, tensors)

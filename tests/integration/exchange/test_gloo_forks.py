@@ -25,7 +25,7 @@ from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 
 
 @pytest.fixture
@@ -125,7 +125,7 @@ def test_over_real_sockets_the_loser_keeps_its_history_and_names_it(
     assert a.events("round")[-1]["participants"] == [0, 1]
     keeper, winner = (a, b)[loser], (a, b)[1 - loser]
     (folder,) = keeper.forks()
-    saved = read_outer(folder)
+    saved = OuterParts().read(folder)
     assert saved is not None and saved[0]["outer"] == lost[loser].describe()
     (event,) = keeper.events("error")
     assert event["kind"] == "fork" and str(folder) in event["message"]

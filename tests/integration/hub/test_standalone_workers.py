@@ -36,6 +36,7 @@ from torchtitan_diloco.net.hub_protocol import THIS_RELEASE
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tokens import read_tokens
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.store.outer_state import OuterParts
 
 WRONG = "not-the-secret-of-them"
 TOKENS = {name: f"the-token-of-{name}" for name in ("island-0", "island-1")}
@@ -361,8 +362,8 @@ def test_the_hub_reads_back_milestones_that_its_workers_wrote(
     assert hub.store.read_milestone(first).state.describe() == states[first.step].describe()
     if remote:
         with pytest.raises(UserError, match=r"copy the files in .*workers/step-"):
-            first.load()
+            first.require_files()
         for folder in tmp_path.glob(f"w?/milestones/{first.hub['remote']}"):
             shutil.copytree(folder, first.path, dirs_exist_ok=True)
-    tensors = first.load()[1]
+    tensors = OuterParts().read(first.path)[1]
     assert all(torch.equal(tensors[name], tensor) for name, tensor in states[first.step].tensors().items())

@@ -22,7 +22,7 @@ from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.folder import load_reports
 from torchtitan_diloco.observe.wandb_run import WandbWriter
 from torchtitan_diloco.slurm import compile_cache
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.store.tape import read_script, read_tape
 from torchtitan_diloco.train import import_trainer, main
 from torchtitan_diloco.workflows.run.command import Launch, torchrun_command
@@ -126,7 +126,9 @@ def outer_checkpoints(names: Iterable[str] = tuple(RUNS)) -> dict[str, Any]:
     found = {}
     for name in names:
         folders = Path(f"outputs/{name}/island-0/checkpoint").glob("step-*")
-        description, tensors = read_outer(max(folders, key=lambda path: int(path.name.removeprefix("step-"))))
+        description, tensors = OuterParts().read(
+            max(folders, key=lambda path: int(path.name.removeprefix("step-")))
+        )
         found[name] = [description, {key: scenario.sample(tensor) for key, tensor in tensors.items()}]
     return found
 

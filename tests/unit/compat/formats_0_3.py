@@ -21,7 +21,7 @@ from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedProgress
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.milestones import list_milestones
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.store.rollbacks import requested_rollbacks
 
 _STOPPED = "--training.steps 16 --checkpoint.interval 100 --milestones.interval 8"
@@ -100,7 +100,7 @@ def stored_milestones() -> dict[str, Any]:
     found = {}
     for folder in sorted(Path("outputs").glob("**/milestones")):
         for milestone in list_milestones(folder):
-            description, tensors = milestone.load()
+            description, tensors = OuterParts().read(milestone.path)
             values = [description, {name: scenario.sample(tensor) for name, tensor in tensors.items()}]
             if milestone.hub:
                 with contextlib.closing(FileStore(folder.parent)) as hub:
@@ -133,7 +133,7 @@ def unmerged_deltas() -> dict[str, Any]:
     found = {}
     for island in (*sorted(Path("outputs/decoupled").glob("island-*")), RESTORED):
         (checkpoint,) = island.glob("checkpoint/step-*")
-        (description, tensors), saved = read_outer(checkpoint), SavedProgress(island)
+        (description, tensors), saved = OuterParts().read(checkpoint), SavedProgress(island)
         joins = json.loads((island / "account.json").read_text().partition("\n")[0])["joins"]
         saved.restore(description["own"], tensors, joins)
         found[str(island)] = {

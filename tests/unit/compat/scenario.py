@@ -31,7 +31,7 @@ from torchtitan_diloco.net.spool_files import Inbox, folders
 from torchtitan_diloco.net.tokens import digest
 from torchtitan_diloco.observe.reading import EventTail, read_island, read_state
 from torchtitan_diloco.store.commit_marker import broken, read_marker
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.train import import_trainer, main
 from torchtitan_diloco.workflows.run.folder import RunFolder
@@ -171,7 +171,7 @@ def _fields(value: Any, names: str) -> dict[str, Any]:
 
 
 def checkpoint() -> dict[str, Any]:
-    seal, (description, tensors) = read_marker(CHECKPOINT), read_outer(CHECKPOINT)
+    seal, (description, tensors) = read_marker(CHECKPOINT), OuterParts().read(CHECKPOINT)
     return _fields(seal, "step number states readers") | {
         "damage": broken(CHECKPOINT, seal.files, seal.files),
         "outer": description,

@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState, StateStorage
 from torchtitan_diloco.semi_sync.entry.histories import join_preserving_fork
 from torchtitan_diloco.store.events import Trace
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 
 SIZE = 1 << 18
 FRAGMENTS = balanced([TensorSpec(name, (SIZE,), torch.float32) for name in "abcd"], 4)
@@ -59,7 +59,7 @@ def test_a_fork_is_saved_before_the_download_and_an_interrupted_heal_changes_not
 
     def interrupt(name):
         (fork,) = tmp_path.glob("forks/*")
-        assert read_outer(fork)[0]["outer"] == before
+        assert OuterParts().read(fork)[0]["outer"] == before
         if name == "anchor.3":
             raise Unreachable("the source is lost")
 

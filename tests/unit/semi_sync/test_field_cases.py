@@ -21,7 +21,7 @@ from torchtitan_diloco.exchange.memory import Boundary, Delivery, MemoryNet
 from torchtitan_diloco.exchange.peer.messages import Announce
 from torchtitan_diloco.outer.kernels.tiles import PIECE
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
-from torchtitan_diloco.store.outer_state import read_outer, write_outer
+from torchtitan_diloco.store.outer_state import OuterParts, write_outer
 
 ULP = 2.0**-8  # of bfloat16 between 0.5 and 1
 
@@ -107,7 +107,7 @@ def test_the_float32_anchor_survives_save_and_resume_bit_for_bit(tmp_path):
     second = method_of(
         resumed, config, tmp_path / "second", partial(TurnsTransport, net=turns.net, turns=turns)
     )
-    saved = read_outer(tmp_path / "step-10")
+    saved = OuterParts().read(tmp_path / "step-10")
     assert saved is not None
     second.restore(*saved)
     for name, tensor in first.state()[1].items():

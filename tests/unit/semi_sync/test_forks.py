@@ -12,7 +12,7 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 
 
 def assert_equal(*learners: Learner) -> None:
@@ -26,7 +26,7 @@ def assert_equal(*learners: Learner) -> None:
 def assert_put_aside(loser: Learner, lost: OuterState) -> None:
     """What the loser held can be had whole, and an event and a sentence say where."""
     (folder,) = loser.forks()
-    saved = read_outer(folder)
+    saved = OuterParts().read(folder)
     assert saved is not None
     description, tensors = saved
     assert description["outer"] == lost.describe()
@@ -248,7 +248,7 @@ def test_the_newest_checkpoint_of_the_lost_history_is_kept_with_it_and_survives_
     pruned = tmp_path / "island-1" / "checkpoint" / "step-22"
     for file in pruned.iterdir():
         file.unlink()
-    assert read_outer(kept) is not None and [path.name for path in kept.glob("step-*")] == ["step-22"]
+    assert OuterParts().read(kept) is not None and [path.name for path in kept.glob("step-*")] == ["step-22"]
     assert (kept / "step-22" / "__0_0.distcp").read_text() == "weights of 22"
 
 

@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import OptimizerStateConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.net.hub_messages import RunSpec
-from torchtitan_diloco.store.outer_state import read_outer, write_outer
+from torchtitan_diloco.store.outer_state import OuterParts, write_outer
 
 
 class Run:
@@ -57,7 +57,7 @@ def test_stop_and_resume_is_bit_exact(stop, tmp_path):
     for old, new in zip(first.islands, second.islands, strict=True):
         old.method.pause()
         write_outer(old.folder / "saved", *old.method.state())
-        new.method.restore(*read_outer(old.folder / "saved"))
+        new.method.restore(*OuterParts().read(old.folder / "saved"))
         new.model.load_state_dict(old.model.state_dict())
         new.optimizer.load_state_dict(old.optimizer.state_dict())
         new.step = stop

@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.diloco import CodecConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
-from torchtitan_diloco.store.outer_state import read_outer, write_outer
+from torchtitan_diloco.store.outer_state import OuterParts, write_outer
 
 ISLANDS = 5
 INT4 = CodecConfig(wire="int4", block=4, error_feedback=True)
@@ -64,7 +64,7 @@ def test_owners_continue_from_a_checkpoint_with_their_residuals(kept, tmp_path):
     turns, resumed = started(tmp_path / "resumed", models[1])
     for i, (before, after) in enumerate(zip(stopped, resumed, strict=True)):
         write_outer(tmp_path / f"step-5-{i}", *before.state())
-        saved = read_outer(tmp_path / f"step-5-{i}")
+        saved = OuterParts().read(tmp_path / f"step-5-{i}")
         assert saved is not None
         description, tensors = saved
         owned = [name for name in tensors if name.startswith("residual.") and name.endswith("]")]

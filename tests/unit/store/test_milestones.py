@@ -32,6 +32,7 @@ from torchtitan_diloco.store.milestones import (
     thin_out,
     write_description,
 )
+from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.titan.checkpoint import milestones as island_milestones
 from torchtitan_diloco.workflows.plan.resources import hub_disk, island_disk
 
@@ -149,7 +150,7 @@ def test_an_island_links_the_global_state_of_its_checkpoints(run):
         == [4, 8, 12, 14]
     )
     last = list_milestones(folder / "milestones")[-1]
-    description, tensors = last.load()
+    description, tensors = OuterParts().read(last.path)
     assert sorted(tensors) == ["anchor.0", "anchor.1", "momentum.0", "momentum.1"]
     assert description["outer"] == last.outer and run_positions(last.outer)
     assert (last.path / "anchor.0.safetensors").samefile(folder / "step-14/anchor.0.safetensors")
@@ -232,7 +233,7 @@ def test_several_gateways_write_a_milestone_that_one_process_reads(tmp_path):
         thread.join()
     facts(tmp_path, "gateways")
     first = list_milestones(run / "island-0/checkpoint/milestones")[0]
-    assert any("@" in name for name in first.files) and "anchor.1" in first.load()[1]
+    assert any("@" in name for name in first.files) and "anchor.1" in OuterParts().read(first.path)[1]
     assert evaluate(run, "--step", "4")["loss"] == pytest.approx(validations(run)[4], rel=1e-3)
 
 

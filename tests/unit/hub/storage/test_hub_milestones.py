@@ -16,6 +16,7 @@ from torchtitan_diloco.hub.storage import tensor_files
 from torchtitan_diloco.hub.storage.store import DiskPolicy, FileStore, Snapshot
 from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
 from torchtitan_diloco.store.folder import StepPaths
+from torchtitan_diloco.store.outer_state import OuterParts
 
 
 def start(folder, **disk):
@@ -41,13 +42,12 @@ def test_a_milestone_is_saved_between_saves_and_outlives_the_state(tmp_path, sav
         commit(hub, talkers, slot)
     store.close()
     assert [one.step for one in store.milestones()] == [4, 8]
-    for tensors in (store.read_milestone(kept).state.tensors(), kept.load()[1]):
+    for tensors in (store.read_milestone(kept).state.tensors(), OuterParts().read(kept.path)[1]):
         assert tensors.keys() == expected.tensors().keys()
         assert all(torch.equal(tensors[name], tensor) for name, tensor in expected.tensors().items())
     (kept.path / "momentum.1.safetensors").write_bytes(b"short")
-    for read in (kept.load, lambda: store.read_milestone(kept)):
-        with pytest.raises(UserError, match=r"momentum\.1\.safetensors is damaged.*choose another"):
-            read()
+    with pytest.raises(UserError, match=r"momentum\.1\.safetensors is damaged.*choose another"):
+        store.read_milestone(kept)
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -10,7 +10,7 @@ import torch
 from tests.helpers.checkpointed_island import steps_trained, train
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import UNFINISHED, StepPaths
-from torchtitan_diloco.store.outer_state import read_outer, write_outer
+from torchtitan_diloco.store.outer_state import OuterParts, write_outer
 from torchtitan_diloco.titan.checkpoint.saving import Ranks
 from torchtitan_diloco.titan.checkpoint.selection import Choice, choose_checkpoint
 
@@ -132,7 +132,7 @@ def test_an_outer_part_by_itself_reports_what_is_damaged(tmp_path: Path, file: s
     with pytest.raises(
         UserError, match=rf"^checkpoint\.folder: .*{file} is damaged \(.*remove {tmp_path} to resume"
     ):
-        read_outer(tmp_path)
+        OuterParts().read(tmp_path)
 
 
 def test_an_island_whose_checkpoints_are_gone_does_not_start_from_scratch_by_itself(

@@ -19,7 +19,7 @@ from torchtitan_diloco.outer import tensor_files
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, map_parts, read_bytes
 from torchtitan_diloco.store import commit_marker
 from torchtitan_diloco.store.commit_marker import broken, hashed, read_marker
-from torchtitan_diloco.store.outer_state import OuterParts, read_outer, write_outer
+from torchtitan_diloco.store.outer_state import OuterParts, write_outer
 from torchtitan_diloco.titan.checkpoint.saving import Ranks, VerifyingReader, hashing_writer
 from torchtitan_diloco.titan.checkpoint.selection import Choice, Damaged, choose_checkpoint
 
@@ -248,5 +248,5 @@ def test_all_ranks_fall_back_from_damage_that_one_of_them_finds(tmp_path: Path) 
         assert steps_trained(tmp_path / name)[8:] == [5, 6, 7, 8]
     for name in ("shard", "outer"):
         assert facts(tmp_path, name)[0]["weights"] == facts(tmp_path, "first")[0]["weights"]
-        states = [read_outer(tmp_path / each / "checkpoint/step-8") for each in ("first", name)]
+        states = [OuterParts().read(tmp_path / each / "checkpoint/step-8") for each in ("first", name)]
         torch.testing.assert_close(*(state and state[1] for state in states), rtol=0, atol=0)

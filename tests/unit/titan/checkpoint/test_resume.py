@@ -15,7 +15,7 @@ from tests.helpers.tiny import SyntheticDataLoader
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import EventTail, curve, read_island
 from torchtitan_diloco.store.model_record import ModelRecord
-from torchtitan_diloco.store.outer_state import read_outer
+from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.store.rollbacks import request_for_load_step
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -44,7 +44,7 @@ def test_the_outer_loop_resumes_in_the_middle_of_its_window(
     resumed = train(stopped, STEPS, interval=SAVED_AT)
     assert resumed["weights"] == straight[1]["weights"]
     assert resumed["logged"] == straight[1]["logged"][SAVED_AT:]
-    states = [read_outer(folder / "checkpoint" / f"step-{STEPS}") for folder in (straight[0], stopped)]
+    states = [OuterParts().read(folder / "checkpoint" / f"step-{STEPS}") for folder in (straight[0], stopped)]
     assert states[0] is not None and states[1] is not None
     assert states[0][0] == states[1][0] and states[0][1].keys() == {"anchor.0", "momentum.0"}
     for name, tensor in states[0][1].items():
