@@ -9,7 +9,6 @@ read either form.
 
 import json
 import os
-import shutil
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
@@ -24,7 +23,8 @@ from torchtitan_diloco.outer.sharded import ShardedTensor
 from torchtitan_diloco.outer.tensor_files import remember_file
 from torchtitan_diloco.store.commit_marker import HashingReader
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.util.files import sync, write_whole
+from torchtitan_diloco.store.milestones import link_or_copy
+from torchtitan_diloco.util.files import write_whole
 
 State = tuple[dict[str, Any], dict[str, torch.Tensor]]
 """The result of a method's ``state``: JSON metadata and flat tensors by name."""
@@ -238,13 +238,9 @@ def _damaged(path: Path, why: str) -> Damaged:
 def _link(source: Path, target: Path) -> bool:
     """Hard-link a file, or copy it if links are unsupported. Return False if the source is missing."""
     try:
-        target.unlink(missing_ok=True)
-        os.link(source, target)
+        link_or_copy(source, target)
     except FileNotFoundError:
         return False
-    except OSError:
-        shutil.copyfile(source, target)
-        sync(target)
     return True
 
 
