@@ -8,7 +8,7 @@ import pytest
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util import network as address
-from torchtitan_diloco.util.network import advertised, bind, interface_towards
+from torchtitan_diloco.util.network import advertised, bind, interface_between_nodes
 
 HERE, ELSEWHERE = "http://127.0.0.1:29510", "http://192.0.2.7:29510"
 
@@ -70,15 +70,8 @@ def test_an_interface_without_an_address_is_refused(monkeypatch: pytest.MonkeyPa
 
 
 def test_the_interface_towards_a_host_is_the_one_that_holds_the_address_it_is_reached_from() -> None:
-    own = {
-        entry.address: name
-        for name, found in psutil.net_if_addrs().items()
-        for entry in found
-        if entry.family == socket.AF_INET
-    }
-    assert own["127.0.0.1"] == "lo"
-    assert {each: interface_towards(each) for each in own} == own
-    assert interface_towards("no-such-host.invalid") == ""
+    assert interface_between_nodes("127.0.0.1") == "lo"
+    assert interface_between_nodes("no-such-host.invalid") == ""
 
 
 @pytest.fixture

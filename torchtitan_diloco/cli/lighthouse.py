@@ -335,11 +335,3 @@ def _listen(options: LighthouseOptions) -> "LighthouseServer":
             f"--bind {options.bind}: cannot listen there: {error}; give another --bind HOST:PORT"
         ) from None
     return server
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main(sys.argv[1:]))
-    except UserError as mistake:
-        print(mistake, file=sys.stderr)
-        sys.exit(2)

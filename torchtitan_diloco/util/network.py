@@ -162,15 +162,6 @@ def _resolved(host: str, family: int) -> str:
     return str(socket.getaddrinfo(host, None, family)[0][4][0])
 
 
-def interface_towards(host: str) -> str:
-    """Return the name of the interface that routes to ``host``, or "" if there is none."""
-    try:
-        local = _local_towards(host, 9)  # any port works: no packet is sent
-    except OSError:
-        return ""
-    return _interface_of(local)
-
-
 def interface_between_nodes(master: str) -> str:
     """Return the interface by which a torchrun worker reaches its other nodes, or "" if ``master`` has no route.
 

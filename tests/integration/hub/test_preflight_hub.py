@@ -9,6 +9,7 @@ from rich.console import Console
 
 from harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.firewalled_ports import closed, dropping, silent
+from tests.helpers.network_rows import network_rows
 from tests.helpers.site_proxies import ConnectProxy, PlainProxy
 from torchtitan_diloco.cli import preflight
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -16,7 +17,6 @@ from torchtitan_diloco.hub.core.membership import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.tokens import digest
-from torchtitan_diloco.workflows.check.preflight.purposes import network_rows
 from torchtitan_diloco.workflows.check.preflight.rows import Row
 
 LIMIT_S = 9.0

@@ -16,11 +16,11 @@ import pytest
 from harness.emulated_wan import Wan
 from harness.real_run import offline
 from tests.helpers.firewalled_ports import closed, dropping, silent
+from tests.helpers.network_rows import network_rows
 from tests.helpers.timed_command import TimedCommand
 from tests.helpers.timeouts import port_of
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.workflows.check.preflight import purposes
 from torchtitan_diloco.workflows.check.preflight.gloo import ProbeListener
 
 pytestmark = pytest.mark.timed
@@ -259,11 +259,10 @@ def test_between_two_machines_whose_link_drops_everything(tmp_path: Path) -> Non
 
 def test_a_name_server_that_does_not_answer_holds_up_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: time.sleep(30))
-    monkeypatch.setattr(purposes, "LIMIT_S", 1.0)
     config = RunConfig()
     config.lighthouse.address, config.semi_sync.num_islands = "http://lighthouse.test:29510", 2
     began = time.monotonic()
-    rows = purposes.network_rows(config, config)
+    rows = network_rows(config, config, limit_s=1.0)
     assert time.monotonic() - began < 3
     assert [(row.name, row.outcome) for row in rows] == [("Lighthouse", "fail"), ("own address", "fail")]
     assert "check DNS" in rows[1].remedy

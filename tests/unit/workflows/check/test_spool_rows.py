@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.network_rows import network_rows
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.standalone.mirror import record_outage
-from torchtitan_diloco.workflows.check.preflight.purposes import network_rows
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
 
 

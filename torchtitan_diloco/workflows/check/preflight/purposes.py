@@ -1,6 +1,5 @@
 """Select the probes of `preflight` for a login node, and those of an island's outgoing and incoming connections."""
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,11 +21,8 @@ from torchtitan_diloco.workflows.check.preflight.node import (
     site_memory_probes,
 )
 from torchtitan_diloco.workflows.check.preflight.paths import disk_space_probe, purge_probe
-from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
+from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row
 from torchtitan_diloco.workflows.check.preflight.software import software_probes
-
-LIMIT_S = 8.0
-"""Time limit for all network checks; the command stays under ten seconds including startup."""
 
 
 def site_probes(job: Job, near: Path) -> list[Probe]:
@@ -113,11 +109,6 @@ def _token_probe(config: RunConfig) -> Probe:
 
     probe = Probe("token", "here", config.transport.token_file, "", check)
     return probe
-
-
-def network_rows(config: RunConfig, run: RunConfig, wait_s: float = 0.0) -> list[Row]:
-    """Check island ``config`` of ``run``, allowing ``wait_s`` extra seconds for the other islands' preflights."""
-    return look(_network_probes(config, run), time.monotonic() + LIMIT_S + wait_s)
 
 
 def node_network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
