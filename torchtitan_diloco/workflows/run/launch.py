@@ -17,11 +17,8 @@ from torchtitan_diloco.config.load import Resolved, load_again, to_toml
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
-from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.titan import require_supported
-from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
 from torchtitan_diloco.net.tokens import fall_back_to
 from torchtitan_diloco.observe.milestone_command import HubPublisher, following, subject_of
@@ -100,28 +97,22 @@ class Request:
     drain_limit_s: float = DRAIN_LIMIT_S
     defaulted: frozenset[str] = frozenset()
     """Keys that the user did not set."""
-    resolved: Resolved | None = field(default=None, compare=False, repr=False)
+    resolved: Resolved = field(compare=False, repr=False)
     """The loaded file that ``config`` comes from."""
 
     @property
     def has_begun(self) -> bool:
         """Whether ``config`` has the defaults of a stored run."""
-        return self.resolved is not None and self.resolved.defaults.source is DefaultsSource.RUN
+        return self.resolved.defaults.source is DefaultsSource.RUN
 
     def as_new_run(self) -> "Request":
         """Return the request with the defaults of a new run. Raises ConfigError."""
-        assert self.resolved is not None
         resolved = load_again(self.resolved, RunDefaults())
         return replace(self, config=resolved.config, resolved=resolved)
 
     def check(self, purpose: findings.Purpose) -> list[Finding]:
-        """Return the findings about ``config``, which a program may have changed, or built without a file."""
-        if self.resolved is None:
-            origins = dict.fromkeys(keys(), DEFAULT)
-            resolved = Resolved(self.config, origins, Path(RunPaths.config), [*notes(self.config, origins)])
-        else:
-            resolved = replace(self.resolved, config=self.config)
-        return findings.check(resolved, purpose, local_ranks=self.ranks)
+        """Return the findings about ``config``, which a sweep or the launcher may have changed."""
+        return findings.check(replace(self.resolved, config=self.config), purpose, local_ranks=self.ranks)
 
 
 def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:

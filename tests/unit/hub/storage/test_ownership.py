@@ -8,6 +8,7 @@ import pytest
 from rich.console import Console
 
 from tests.helpers.hub_requests import a_hub, a_run, commit
+from tests.helpers.launcher.request import request_for
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.store import FileStore
@@ -42,7 +43,7 @@ def test_fresh_run_ignores_state_in_hub_dir(tmp_path: Path, plan: Plan) -> None:
     run = RunFolder(tmp_path / "trial")
     said = Console(file=StringIO(), width=500)
     try:
-        request = launch.Request(config=config, ranks={0: 1}, max_restarts=0, fresh=True)
+        request = request_for(config, fresh=True)
         run_id = launch._prepare_folder(run, request, Decision(plan, "why"), DataIdentity(), said)
     finally:
         run.close()

@@ -2,6 +2,7 @@
 
 import subprocess
 
+from tests.helpers.launcher.request import request_for
 from tests.helpers.sweeps import quiet_dependencies
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -14,7 +15,7 @@ def test_a_launch_spares_the_children_that_its_caller_had(tmp_path, monkeypatch)
     monkeypatch.setattr(
         launch, "_supervise", lambda *_: left.append(subprocess.Popen(["sleep", "1000"])) or 0
     )
-    request = launch.Request(config=config, ranks={0: 1}, max_restarts=0, fresh=False)
+    request = request_for(config)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as own:
         assert launch.launch(request, quiet_dependencies()) == 0
         assert left[0].wait(HANG_S) is not None

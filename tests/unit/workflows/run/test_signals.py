@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.launcher.request import request_for
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.workflows.run.folder import DataIdentity
-from torchtitan_diloco.workflows.run.launch import Dependencies, Request, launch
+from torchtitan_diloco.workflows.run.launch import Dependencies, launch
 from torchtitan_diloco.workflows.run.signals import StopRequests
 
 QUICKSTART = Path(__file__).parents[4] / "train_configs" / "quickstart.toml"
@@ -49,7 +50,7 @@ def stopped_launch(folder: Path, stop: StopRequests, prepare: Callable[[], objec
     def never(*_: object) -> list[str]:
         raise AssertionError("an island was started")
 
-    request = Request(config=config, ranks={0: 1}, max_restarts=0, fresh=False)
+    request = request_for(config)
     with pytest.raises(KeyboardInterrupt):
         launch(request, Dependencies(command=never, prepare=prepared, stop=stop))
 

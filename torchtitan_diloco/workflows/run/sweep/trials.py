@@ -121,7 +121,6 @@ def _digest(settings: Mapping[str, str], request: Request) -> str:
 
 
 def _earlier_digest(request: Request) -> str:
-    assert request.resolved is not None
     origins = request.resolved.origins
     defaulted = {key for key in origins if origins[key] in (DEFAULT, DEFAULT_OF_EDITION)}
     sources = []
