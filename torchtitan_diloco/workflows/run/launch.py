@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import tomli
 import tomli_w
@@ -151,24 +151,21 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
     return DataIdentity(manifests=list(digests.values()), tokenizer=tokenizer, optional=optional)
 
 
-class RunHooks(Protocol):
-    """Hooks that observe and control a local run. All are called on the launcher's main thread."""
+class RunHooks:
+    """Observe and control a local run, on the launcher's main thread. By default the hooks do nothing."""
 
     def route(self, island: int, address: str, folder: Path) -> str:
         """Return the rendezvous address to give the island. Called for each incarnation."""
-        ...
+        return address
 
     def begin(self, supervisor: Supervisor, server: LocalServer | None, tell: Callable[[str], None]) -> None:
         """Run before the first island starts. ``server`` is the local server, if any; ``tell`` prints a message."""
-        ...
 
     def tick(self) -> None:
         """Run about ten times per second."""
-        ...
 
     def end(self) -> None:
         """Run after all islands have exited."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,7 +176,7 @@ class Dependencies:
     prepare: Callable[[RunConfig, dict[int, int]], DataIdentity] = prepare_data
     console: Console = field(default_factory=make_console)
     stop: StopRequests = field(default_factory=stop_requests)
-    companion: RunHooks | None = None
+    companion: RunHooks = field(default_factory=RunHooks)
 
 
 def launch(request: Request, edges: Dependencies) -> int:
@@ -312,7 +309,7 @@ def _supervise(
     token = ("--transport.token_file", "") if server is not None else ()
 
     def start(island: Island) -> LoggedChild:
-        own = companion.route(island.number, address, folder) if companion is not None else address
+        own = companion.route(island.number, address, folder)
         incarnation = Launch(
             island=island.number,
             ranks=island.ranks,
@@ -358,8 +355,7 @@ def _supervise(
                 view.tell(news)
                 if server.mistake:
                     supervisor.drain()
-            if companion is not None:
-                companion.tick()
+            companion.tick()
             view.refresh()
             alerts.refresh()
             if pushed is not None:
@@ -375,13 +371,11 @@ def _supervise(
             drain_limit_s=request.drain_limit_s,
         )
         try:
-            if companion is not None:
-                companion.begin(supervisor, server, view.tell)
+            companion.begin(supervisor, server, view.tell)
             supervisor.run()
         finally:
             supervisor.kill()
-            if companion is not None:
-                companion.end()
+            companion.end()
             unsaved = server.stop() if server is not None else None
             if pushed is not None:
                 pushed.close()

@@ -16,6 +16,7 @@ from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths, island_name
 from torchtitan_diloco.util.files import Lines
 from torchtitan_diloco.workflows.run.chaos.plan import WITHOUT_ISLAND, Fault, Plan
+from torchtitan_diloco.workflows.run.launch import RunHooks
 from torchtitan_diloco.workflows.run.server import Kind, LocalServer
 from torchtitan_diloco.workflows.run.signals import StopRequests
 from torchtitan_diloco.workflows.run.supervisor import Island, Phase, Supervisor
@@ -28,7 +29,7 @@ class _Active:
     until: float
 
 
-class FaultInjector:
+class FaultInjector(RunHooks):
     """Run hooks that inject faults on schedule.
 
     The plan starts once every island has committed a slot. A due fault waits until its island is training and has no other

@@ -30,7 +30,7 @@ from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 from torchtitan_diloco.store.migrations.settings import edition_2, settings_before_1_0
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.workflows.run.folder import DataIdentity
-from torchtitan_diloco.workflows.run.launch import DEVICE_DEFAULTS, Dependencies, Request, launch
+from torchtitan_diloco.workflows.run.launch import DEVICE_DEFAULTS, Dependencies, Request, RunHooks, launch
 from torchtitan_diloco.workflows.run.server import LocalServer
 from torchtitan_diloco.workflows.run.supervisor import Phase, Supervisor
 from torchtitan_diloco.workflows.run.sweep.grid import FOLDER_KEYS, Point
@@ -204,27 +204,19 @@ def train(trial: Trial, data: DataIdentity, edges: Dependencies, *, keep_checkpo
     return outcome
 
 
-class _StopAtFirstFailure:
-    """`RunHooks` that end the run when an island fails. The others would wait for it, or train another experiment."""
+class _StopAtFirstFailure(RunHooks):
+    """Ends the run when an island fails. The others would wait for it, or train another experiment."""
 
     def __init__(self) -> None:
-        self._supervisor: Supervisor | None = None
         self.reason = ""
-
-    def route(self, island: int, address: str, folder: Path) -> str:
-        return address
 
     def begin(self, supervisor: Supervisor, server: LocalServer | None, tell: Callable[[str], None]) -> None:
         self._supervisor = supervisor
 
     def tick(self) -> None:
-        assert self._supervisor is not None
         if failed := next((one for one in self._supervisor.islands if one.phase is Phase.FAILED), None):
             self.reason = f"island {failed.number}: {failed.figures.error or failed.reason}"
             self._supervisor.kill()
-
-    def end(self) -> None:
-        self._supervisor = None
 
 
 def _has_diverged(folder: Path) -> bool:
