@@ -54,7 +54,7 @@ from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.observe.goodput import measure
 from torchtitan_diloco.observe.reading import Event, EventTail
-from torchtitan_diloco.workflows.run.chaos.injector import FaultInjector, run_folder
+from torchtitan_diloco.workflows.run.chaos.injector import FaultInjector
 from torchtitan_diloco.workflows.run.chaos.plan import load_plan
 from torchtitan_diloco.workflows.run.command import Launch, torchrun_command
 from torchtitan_diloco.workflows.run.launch import Dependencies, launch
@@ -151,7 +151,7 @@ def torchft(file: str, plan_file: str, overrides: Sequence[str]) -> None:
         islands=None, ranks=None, max_restarts=WITHOUT_END, fresh=True,
     )  # fmt: skip
     job, stop = request.config.job, stop_requests()
-    folder = run_folder(job.dump_folder, job.name)
+    folder = Path(job.dump_folder, job.name).absolute()
     chaos = FaultInjector(load_plan(Path(plan_file), request.ranks), folder, stop)
     launch(request, Dependencies(stop=stop, command=upstream_command, companion=chaos))
     if chaos.began is None or chaos.ended is None:

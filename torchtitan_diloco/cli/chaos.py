@@ -1,6 +1,7 @@
 """`torchtitan-diloco chaos`: inject planned faults into a local run and report goodput."""
 
 import json
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +12,7 @@ from rich.table import Table
 
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.run import request_of
+from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.auditing.audit import audit_run
@@ -21,7 +23,7 @@ from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.workflows.run.chaos import proxy
-from torchtitan_diloco.workflows.run.chaos.injector import FaultInjector, run_folder
+from torchtitan_diloco.workflows.run.chaos.injector import FaultInjector
 from torchtitan_diloco.workflows.run.chaos.plan import Plan, load_plan
 from torchtitan_diloco.workflows.run.launch import Dependencies, launch
 from torchtitan_diloco.workflows.run.signals import stop_requests
@@ -89,10 +91,10 @@ def main(argv: Sequence[str]) -> int:
             f'--plan {options.plan}: cut and slow need transport.kind = "hub" (it is "{config.transport.kind}"): islands '
             "of this transport have no HTTP connection to a hub to disrupt"
         )
-    folder = run_folder(config.job.dump_folder, config.job.name)
-    edges = Dependencies(stop=stop_requests())
-    chaos = FaultInjector(plan, folder, edges.stop)
-    launch(request, Dependencies(stop=edges.stop, console=edges.console, companion=chaos))
+    folder = Path(os.path.abspath(run_folder(config)))
+    chaos = FaultInjector(plan, folder, stop_requests())
+    edges = Dependencies(companion=chaos)
+    launch(request, edges)
     return _report(edges.console, config, plan, chaos, folder, list(request.ranks))
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import signal
 import time
 from collections.abc import Callable
@@ -25,8 +24,7 @@ from torchtitan_diloco.workflows.run.supervisor import Island, Phase, Supervisor
 @dataclass(slots=True)
 class _Active:
     happened: InjectedFault
-    lift: Callable[[], None]
-    until: float
+    lift: Callable[[], None] | None
 
 
 class FaultInjector(RunHooks):
@@ -44,7 +42,6 @@ class FaultInjector(RunHooks):
     def __init__(
         self, plan: Plan, folder: Path, stop: StopRequests, now: Callable[[], float] = time.time
     ) -> None:
-        """Create an injector for the run in ``folder``."""
         self._plan, self._folder, self._stop, self._now = plan, folder, stop, now
         self.done: list[InjectedFault] = []
         self.began: float | None = None
@@ -87,7 +84,7 @@ class FaultInjector(RunHooks):
             self._notify(
                 f"every island has committed a slot: {len(self._due)} faults in the next {self._plan.duration_s:g} s"
             )
-        for active in [a for a in self._active if now >= a.until]:
+        for active in [a for a in self._active if now >= a.happened.until]:
             self._lift(active, now)
         if self.ended is None and (
             now >= self.began + self._plan.duration_s
@@ -106,8 +103,6 @@ class FaultInjector(RunHooks):
         for wire in self._wires.values():
             wire.signal(signal.SIGCONT)
             wire.stop()
-
-    # ---- one fault -------------------------------------------------------------------------------------------------
 
     def _island(self, fault: Fault) -> Island:
         return next(i for i in self._supervisor.islands if i.number == fault.island)
@@ -128,17 +123,17 @@ class FaultInjector(RunHooks):
         happened = InjectedFault(now, fault.kind, fault.island, until)
         self.done.append(happened)
         lift = self._inject(fault)
-        self._active.append(_Active(happened, lift, until))
+        self._active.append(_Active(happened, lift))
         where = "" if fault.island is None else f" of island {fault.island}"
         self._notify(f"chaos: {fault.kind}{where}, {fault.lasts_s:.1f} s")
         self._write({"t": now, "kind": fault.kind, "island": fault.island, "until": until})
 
-    def _inject(self, fault: Fault) -> Callable[[], None]:
-        """Inject a fault and return a function that reverts it."""
+    def _inject(self, fault: Fault) -> Callable[[], None] | None:
+        """Inject a fault and return the function that reverts it, if it needs one."""
         if fault.kind == "meeting":
             assert self._server is not None
             self._server.kill(fault.lasts_s)
-            return _nothing
+            return None
         island = self._island(fault)
         assert island.child is not None
         if fault.kind in ("cut", "slow"):
@@ -150,7 +145,7 @@ class FaultInjector(RunHooks):
             return lambda: wire.signal(off)
         if fault.kind == "nan":
             IslandPaths(island.folder).inject.write_text("nan\n")
-            return _nothing
+            return None
         workers = island.child.workers()
         if fault.kind == "kill":
             island.held_until = self._now() + fault.lasts_s
@@ -164,10 +159,11 @@ class FaultInjector(RunHooks):
         elif fault.kind == "disk_full":
             _to_each(workers, lambda process: _limit_files(process, 0))
             return lambda: _to_each(workers, lambda process: _limit_files(process, None))
-        return _nothing
+        return None
 
     def _lift(self, active: _Active, now: float) -> None:
-        active.lift()
+        if active.lift:
+            active.lift()
         self._active.remove(active)
         self._write({"t": now, "kind": active.happened.kind, "island": active.happened.island, "over": True})
 
@@ -186,10 +182,6 @@ class FaultInjector(RunHooks):
             file.write(json.dumps(entry) + "\n")
 
 
-def _nothing() -> None:
-    pass
-
-
 def _to_each(processes: list[psutil.Process], do: Callable[[psutil.Process], None]) -> None:
     for process in processes:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -200,7 +192,3 @@ def _limit_files(process: psutil.Process, size: int | None) -> None:
     """Set the process's RLIMIT_FSIZE. None restores the hard limit."""
     _, hard = process.rlimit(psutil.RLIMIT_FSIZE)
     process.rlimit(psutil.RLIMIT_FSIZE, (hard if size is None else size, hard))
-
-
-def run_folder(dump_folder: str, name: str) -> Path:
-    return Path(os.path.abspath(Path(dump_folder) / name))

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
-from typing import Any, Literal, get_args
+from typing import Any, Literal, cast, get_args
 
 from torchtitan_diloco.errors import UserError
 
@@ -67,25 +67,30 @@ class Plan:
 def load_plan(path: Path, islands: Collection[int], *, seed: int | None = None) -> Plan:
     """Load a plan; ``seed`` overrides the file's seed. Raise UserError naming any invalid key."""
     try:
-        text = path.read_text(encoding="utf-8")
-        data = tomllib.loads(text)
+        return _plan(tomllib.loads(path.read_text(encoding="utf-8")), islands, seed)
     except OSError as error:
         raise UserError(f"--plan {path}: cannot be read: {error.strerror}") from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise UserError(f"--plan {path}: is not valid TOML: {error}") from None
-    reader = _Reader(str(path))
-    reader.known(data, ("duration_s", "seed", "slow_mbit", "faults", "random"), "")
-    duration_s = reader.number(data, "duration_s", "")
-    if duration_s is None:
-        raise UserError(f"--plan {path}: duration_s is missing; give the seconds that the run is to last")
+    except UserError as error:
+        raise UserError(f"--plan {path}: {error}") from None
+
+
+def _plan(data: dict[str, Any], islands: Collection[int], seed: int | None) -> Plan:
+    _require_known(data, ("duration_s", "seed", "slow_mbit", "faults", "random"), "")
+    if "duration_s" not in data:
+        raise UserError("duration_s is missing; give the seconds that the run is to last")
+    duration_s = _number(data["duration_s"], "duration_s")
     drawn_seed = data.get("seed", 0) if seed is None else seed
-    if not isinstance(drawn_seed, int) or isinstance(drawn_seed, bool):
-        raise UserError(f"--plan {path}: seed = {drawn_seed!r}: give a whole number")
-    faults = reader.scripted(data.get("faults", []), islands, duration_s)
-    if (random := data.get("random")) is not None:
-        faults += reader.drawn(random, islands, duration_s, drawn_seed)
-    slow_mbit = reader.number(data, "slow_mbit", "", 1.0)
-    assert slow_mbit is not None
+    if type(drawn_seed) is not int:
+        raise UserError(f"seed = {drawn_seed!r}: give a whole number")
+    tables = data.get("faults", [])
+    if not isinstance(tables, list):
+        raise UserError("faults are tables: write [[faults]]")
+    faults = [_scripted(table, f"faults[{i}].", islands, duration_s) for i, table in enumerate(tables)]
+    if "random" in data:
+        faults += _drawn(data["random"], islands, duration_s, drawn_seed)
+    slow_mbit = _number(data.get("slow_mbit", 1.0), "slow_mbit")
     return Plan(tuple(sorted(faults, key=lambda f: f.at_s)), duration_s, drawn_seed, slow_mbit)
 
 
@@ -107,88 +112,51 @@ def draw(
     return faults
 
 
-class _Reader:
-    """Parser for a plan's tables. Errors name the file and key."""
+def _require_known(table: object, keys: Sequence[str], where: str) -> None:
+    if not isinstance(table, Mapping):
+        raise UserError(f"{where} is not a table")
+    for key in table:
+        if key not in keys:
+            raise UserError(f"{where}{key} is not a valid key; choose from {', '.join(keys)}")
 
-    def __init__(self, path: str) -> None:
-        self._path = path
 
-    def known(self, table: object, keys: Sequence[str], where: str) -> None:
-        if not isinstance(table, Mapping):
-            raise UserError(f"--plan {self._path}: {where or 'the plan'} is not a table")
-        for key in table:
-            if key not in keys:
-                raise UserError(
-                    f"--plan {self._path}: {where}{key} is not a valid key; choose from {', '.join(keys)}"
-                )
+def _number(value: Any, key: str) -> float:
+    if type(value) not in (int, float) or not 0 < value < 1e7:
+        raise UserError(f"{key} = {value!r}: give a number above 0 and below 10,000,000")
+    return float(value)
 
-    def number(
-        self, table: Mapping[str, Any], key: str, where: str, default: float | None = None
-    ) -> float | None:
-        """A number above 0, of seconds or Mbit/s."""
-        value = table.get(key, default)
-        if value is None:
-            return None
-        if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < 1e7:
-            raise UserError(
-                f"--plan {self._path}: {where}{key} = {value!r}: give a number above 0 and below 10,000,000"
-            )
-        return float(value)
 
-    def kind(self, value: Any, where: str) -> Kind:
-        if value not in KINDS:
-            raise UserError(f"--plan {self._path}: {where} = {value!r}: give one of {', '.join(KINDS)}")
-        kind: Kind = value
-        return kind
+def _kind(value: object, key: str) -> Kind:
+    if value not in KINDS:
+        raise UserError(f"{key} = {value!r}: give one of {', '.join(KINDS)}")
+    return cast(Kind, value)
 
-    def scripted(self, tables: object, islands: Collection[int], duration_s: float) -> list[Fault]:
-        if not isinstance(tables, list):
-            raise UserError(f"--plan {self._path}: faults are tables: write [[faults]]")
-        faults = []
-        for i, table in enumerate(tables):
-            where = f"faults[{i}]."
-            self.known(table, ("at_s", "kind", "island", "lasts_s"), where)
-            kind = self.kind(table.get("kind"), f"{where}kind")
-            at_s = self.number(table, "at_s", where)
-            if at_s is None or at_s >= duration_s:
-                raise UserError(
-                    f"--plan {self._path}: {where}at_s = {at_s}: give seconds from 0 to duration_s ({duration_s:g})"
-                )
-            island = table.get("island")
-            if kind in WITHOUT_ISLAND and island is not None:
-                raise UserError(
-                    f"--plan {self._path}: {where}island: {kind} does not target an island; leave it out"
-                )
-            if kind not in WITHOUT_ISLAND and (isinstance(island, bool) or island not in islands):
-                raise UserError(
-                    f"--plan {self._path}: {where}island = {island!r}: give one of {sorted(islands)}"
-                )
-            lasts_s = self.number(table, "lasts_s", where, SHORTEST_S)
-            assert lasts_s is not None
-            faults.append(Fault(at_s, kind, island, lasts_s))
-        return faults
 
-    def drawn(self, table: Any, islands: Collection[int], duration_s: float, seed: int) -> list[Fault]:
-        self.known(table, ("count", "kinds", "lasts_s"), "random.")
-        count = table.get("count")
-        if not isinstance(count, int) or isinstance(count, bool) or not 0 < count <= 10_000:
-            raise UserError(
-                f"--plan {self._path}: random.count = {count!r}: give a whole number from 1 to 10000"
-            )
-        kinds = table.get("kinds", ["kill", "freeze", "walltime", "meeting"])
-        if not isinstance(kinds, list) or not kinds:
-            raise UserError(
-                f"--plan {self._path}: random.kinds = {kinds!r}: give a list of {', '.join(KINDS)}"
-            )
-        checked = [self.kind(kind, "random.kinds") for kind in kinds]
-        lasts = table.get("lasts_s", [SHORTEST_S, LONGEST_S])
-        if (
-            not isinstance(lasts, list)
-            or len(lasts) != 2
-            or any(isinstance(x, bool) or not isinstance(x, int | float) for x in lasts)
-            or not 0 < lasts[0] <= lasts[1]
-        ):
-            raise UserError(
-                f"--plan {self._path}: random.lasts_s = {lasts!r}: give [shortest, longest] in seconds"
-            )
-        return draw(count, checked, (float(lasts[0]), float(lasts[1])), sorted(islands), duration_s, seed)
+def _scripted(table: Any, where: str, islands: Collection[int], duration_s: float) -> Fault:
+    _require_known(table, ("at_s", "kind", "island", "lasts_s"), where)
+    kind = _kind(table.get("kind"), f"{where}kind")
+    at_s = _number(table["at_s"], f"{where}at_s") if "at_s" in table else None
+    if at_s is None or at_s >= duration_s:
+        raise UserError(f"{where}at_s = {at_s}: give seconds from 0 to duration_s ({duration_s:g})")
+    island = table.get("island")
+    if kind in WITHOUT_ISLAND and island is not None:
+        raise UserError(f"{where}island: {kind} does not target an island; leave it out")
+    if kind not in WITHOUT_ISLAND and (isinstance(island, bool) or island not in islands):
+        raise UserError(f"{where}island = {island!r}: give one of {sorted(islands)}")
+    return Fault(at_s, kind, island, _number(table.get("lasts_s", SHORTEST_S), f"{where}lasts_s"))
+
+
+def _drawn(table: Any, islands: Collection[int], duration_s: float, seed: int) -> list[Fault]:
+    _require_known(table, ("count", "kinds", "lasts_s"), "random.")
+    count = table.get("count")
+    if type(count) is not int or not 0 < count <= 10_000:
+        raise UserError(f"random.count = {count!r}: give a whole number from 1 to 10000")
+    kinds = table.get("kinds", ["kill", "freeze", "walltime", "meeting"])
+    if not isinstance(kinds, list) or not kinds:
+        raise UserError(f"random.kinds = {kinds!r}: give a list of {', '.join(KINDS)}")
+    checked = [_kind(kind, "random.kinds") for kind in kinds]
+    lasts = table.get("lasts_s", [SHORTEST_S, LONGEST_S])
+    is_pair = isinstance(lasts, list) and len(lasts) == 2
+    if not is_pair or any(type(each) not in (int, float) for each in lasts) or not 0 < lasts[0] <= lasts[1]:
+        raise UserError(f"random.lasts_s = {lasts!r}: give [shortest, longest] in seconds")
+    return draw(count, checked, (float(lasts[0]), float(lasts[1])), sorted(islands), duration_s, seed)
