@@ -9,7 +9,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.run import server
-from torchtitan_diloco.workflows.run.server import rendezvous_of
+from torchtitan_diloco.workflows.run.server import require_server, server_of
 
 
 def test_it_uses_neither_certificate_nor_tokens(tmp_path: Path) -> None:
@@ -32,17 +32,13 @@ def test_an_address_that_does_not_answer_is_refused_unless_a_proxy_or_another_on
     monkeypatch.setattr(server, "REACH_WAIT_S", 0.1)
     config = RunConfig()
     config.transport.kind, config.transport.urls = "hub", ["http://127.0.0.1:1"]
-    place = rendezvous_of(config)
-    assert place is not None
     with pytest.raises(UserError, match=r"transport\.urls: nothing answers"):
-        place.check()
+        require_server(config, server_of(config))
     monkeypatch.setenv("HTTPS_PROXY", "http://proxy.site:3128")
-    place.check()
+    require_server(config, server_of(config))
     monkeypatch.delenv("HTTPS_PROXY")
     config.transport.urls.append("http://127.0.0.1:2")
-    place = rendezvous_of(config)
-    assert place is not None
-    place.check()
+    require_server(config, server_of(config))
 
 
 def test_an_address_with_a_password_is_refused(tmp_path: Path) -> None:

@@ -70,7 +70,7 @@ from torchtitan_diloco.workflows.run.folder import (
     require_same_data,
     run_record,
 )
-from torchtitan_diloco.workflows.run.server import LocalServer, rendezvous_of
+from torchtitan_diloco.workflows.run.server import LocalServer, given_address, require_server, server_of
 from torchtitan_diloco.workflows.run.signals import StopRequests, stop_requests
 from torchtitan_diloco.workflows.run.supervisor import (
     DRAIN_LIMIT_S,
@@ -193,9 +193,8 @@ def launch(request: Request, edges: Dependencies) -> int:
     gpus = divide_gpus(
         visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl"
     )
-    rendezvous = rendezvous_of(config)
-    if rendezvous is not None:
-        rendezvous.check()
+    if kind := server_of(config):
+        require_server(config, kind)
         fall_back_to(config.job.dump_folder)
     folder = RunFolder(Path(config.job.dump_folder) / config.job.name)
     try:
@@ -274,14 +273,14 @@ def _config_text(request: Request) -> str:
 
 def _prepare_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
     """Set aside an earlier run's hub state outside the run folder, and return a message for the user."""
-    rendezvous = rendezvous_of(config)
-    if rendezvous is None or rendezvous.name != "hub":
+    kind = server_of(config)
+    if kind is None or kind.name != "hub":
         return ""
-    if rendezvous.address:
+    if address := given_address(config, kind):
         if decision.plan is not Plan.ASIDE:
             return ""
         return (
-            f"the hub at {rendezvous.address} (transport.urls) knows the run by its name, {config.job.name}: if the hub "
+            f"the hub at {address} (transport.urls) knows the run by its name, {config.job.name}: if the hub "
             "still has the earlier run's state, this run resumes from that state; give another --job.name, or start "
             "the hub with an empty hub.dir"
         )
@@ -296,13 +295,12 @@ def _supervise(
     adopt_orphans()
     server = None
     address = ""
-    rendezvous = rendezvous_of(config)
-    if rendezvous is not None:
-        address = rendezvous.address
+    if kind := server_of(config):
+        address = given_address(config, kind)
         if not address:
-            server = LocalServer(folder, rendezvous.kind(folder), (RUN_ID, run_id))
+            server = LocalServer(folder, kind, (RUN_ID, run_id))
             address = server.address
-        elif rendezvous.name == "hub":
+        elif kind.name == "hub":
             run_id = config.job.name  # an external hub identifies the run by name
 
     # The islands of a local server share the account's token, whatever the file names for the clusters.
@@ -316,7 +314,7 @@ def _supervise(
             incarnation=island.incarnation,
             run_id=run_id,
             config_file=RunPaths(folder).config,
-            meeting=(f"--{rendezvous.setting}", own, *token) if rendezvous is not None else (),
+            meeting=(f"--{kind.setting}", own, *token) if kind else (),
             together=server is not None,
         )
         environment = trainer_environment(
@@ -333,7 +331,7 @@ def _supervise(
         )
 
     islands = [_island(config, i, ranks, folder / island_name(i)) for i, ranks in request.ranks.items()]
-    served_by = f"{rendezvous.name} {address}" if rendezvous is not None else "no Lighthouse"
+    served_by = f"{kind.name} {address}" if kind else "no Lighthouse"
     header = f"run folder {folder} | {served_by}"
     # The hub stops with the islands, so this process publishes the hub's milestones.
     has_milestones = server is not None and config.hub_holds_model and config.milestones.actions

@@ -4,11 +4,12 @@ import importlib.util
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.request import getproxies
 
+from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
@@ -45,64 +46,41 @@ class Kind:
     first_options: Sequence[str] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Rendezvous:
-    """A run's rendezvous server.
-
-    Attributes:
-        setting: Configuration key of the address.
-        address: Server address, or "" if `run` starts a server of ``kind``.
-        check: Raises UserError if the server cannot be started or reached.
-    """
-
-    name: str
-    setting: str
-    address: str
-    kind: Callable[[Path], Kind]
-    check: Callable[[], None]
-
-
-def rendezvous_of(config: RunConfig) -> Rendezvous | None:
+def server_of(config: RunConfig) -> Kind | None:
     """Return the server that the run's method and transport need, or None if islands train independently."""
     if config.semi_sync.traits.standalone:
         return None
     if not config.semi_sync.traits.per_step and config.transport.traits.uses_hub:
-        return _hub_rendezvous(config)
-    return _lighthouse_rendezvous(config)
+        return hub(run_folder(config))
+    command = [
+        *("lighthouse", "--min-replicas", "1"),
+        *("--join-timeout-ms", str(round(join_timeout_s(config) * 1000))),
+        *("--heartbeat-timeout-ms", str(round(config.lighthouse.heartbeat_timeout_s * 1000))),
+    ]
+    return Kind("Lighthouse", command, "--bind", "lighthouse.address")
 
 
-def _hub_rendezvous(config: RunConfig) -> Rendezvous:
-    urls = config.transport.urls
+def given_address(config: RunConfig, kind: Kind) -> str:
+    """Return the address of the user's own server, or "" if `run` starts one."""
+    return ",".join(config.transport.urls) if kind.name == "hub" else config.lighthouse.address
 
-    def check() -> None:
-        folder = config.transport.dir
-        if config.transport.traits.hub_files and (not folder or folder not in config.hub.spools):
+
+def require_server(config: RunConfig, kind: Kind) -> None:
+    """Raise UserError if the server cannot be started or reached."""
+    transport = config.transport
+    if kind.name == "hub":
+        if transport.traits.hub_files and (not transport.dir or transport.dir not in config.hub.spools):
             raise UserError(
                 'transport.kind = "spool": `run` starts the islands and the hub on this machine, so transport.dir '
-                f"and hub.spools must name the same folder; they are {folder!r} and {config.hub.spools}"
+                f"and hub.spools must name the same folder; they are {transport.dir!r} and {config.hub.spools}"
             )
         # A direct probe is inconclusive behind a proxy or with fallback addresses.
-        if len(urls) == 1 and not getproxies():
-            require_reachable(urls[0], "transport.urls", "hub serve FILE.toml --hub.bind")
-
-    return Rendezvous("hub", "transport.urls", ",".join(urls), hub, check)
-
-
-def _lighthouse_rendezvous(config: RunConfig) -> Rendezvous:
-    address = config.lighthouse.address
-
-    def kind(folder: Path) -> Kind:
-        return lighthouse(
-            join_timeout_s=join_timeout_s(config), heartbeat_timeout_s=config.lighthouse.heartbeat_timeout_s
-        )
-
-    def check() -> None:
-        if address:
-            require_reachable(address, "lighthouse.address", "lighthouse --bind")
-        else:
-            require_torchft()
-
-    return Rendezvous("Lighthouse", "lighthouse.address", address, kind, check)
+        if len(transport.urls) == 1 and not getproxies():
+            require_reachable(transport.urls[0], kind.setting, "hub serve FILE.toml --hub.bind")
+    elif config.lighthouse.address:
+        require_reachable(config.lighthouse.address, kind.setting, "lighthouse --bind")
+    else:
+        require_torchft()
 
 
 def join_timeout_s(config: RunConfig) -> float:
@@ -136,15 +114,6 @@ def require_reachable(address: str, setting: str, command: str, wait_s: float = 
             f"`torchtitan-diloco {command} {host}:{port}` there, correct the address, "
             "or leave it out and `run` starts one"
         )
-
-
-def lighthouse(*, join_timeout_s: float, heartbeat_timeout_s: float) -> Kind:
-    command = [
-        *("lighthouse", "--min-replicas", "1"),
-        *("--join-timeout-ms", str(round(join_timeout_s * 1000))),
-        *("--heartbeat-timeout-ms", str(round(heartbeat_timeout_s * 1000))),
-    ]
-    return Kind("Lighthouse", command, "--bind", "lighthouse.address")
 
 
 def hub(folder: Path) -> Kind:
