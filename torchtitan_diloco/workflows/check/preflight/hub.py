@@ -35,7 +35,11 @@ from torchtitan_diloco.util.network import connection_failure, port_of
 from torchtitan_diloco.workflows.check.preflight.paths import why_not_written
 from torchtitan_diloco.workflows.check.preflight.rows import ANSWER_S, CONNECT_S, Outcome, Probe, Row, look
 
-NOT_REACHED = "not reached"
+Verdict = tuple[Outcome, str, str]
+"""A row's outcome, observation and remedy."""
+
+NOT_REACHED: Verdict = ("warn", "not reached", "")
+SILENT = "the server accepts the connection but does not answer"
 SKEW_S = 60.0
 """Tolerated clock skew. The hub reports whole seconds."""
 
@@ -65,16 +69,10 @@ def hub_probes(config: RunConfig) -> list[Probe]:
         return [Probe("hub", "out", "", remedy, lambda until: [empty])]
 
     def all_of_them(until: float) -> list[Row]:
-        began = time.monotonic()
-        found = look([_probe(config, url) for url in urls], until, began)
-        each = [[row for row in found if row.place == url] for url in urls]
-        usable = any(all(row.outcome == "ok" for row in rows) for rows in each)
+        rows = look([_probe(config, url) for url in urls], until)
+        usable = any(all(row.outcome == "ok" for row in rows if row.place == url) for url in urls)
         # All addresses lead to the same hub, so one working address is enough.
-        return [
-            replace(row, outcome="warn") if usable and row.outcome == "fail" else row
-            for rows in each
-            for row in rows
-        ]
+        return [replace(row, outcome="warn") if usable and row.outcome == "fail" else row for row in rows]
 
     return [Probe("hub", "out", urls[0], "", all_of_them)]
 
@@ -112,81 +110,47 @@ def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
             answer = client.get(f"{url}/slots/0/outcome", params={"wait": 0}, extensions={"trace": stages})
         except httpx.TransportError as error:
             failure = error
-    return _rows(config, url, remedy, stages, answer, failure, secret)
+    verdicts = list(_connection(config, url, remedy, stages, failure))
+    if answer is not None:
+        verdicts.append(_admission(config, answer, secret))
+    names = ["hub", *(["hub: certificate"] if urlsplit(url).scheme == "https" else []), "hub: token and run"]
+    verdicts += [NOT_REACHED] * (len(names) - len(verdicts))
+    rows = [Row(name, "out", url, *verdict) for name, verdict in zip(names, verdicts, strict=True)]
+    return rows if answer is None else [*rows, *_clock(url, answer)]
 
 
-def _rows(
-    config: RunConfig, url: str, remedy: str, stages: Stages, answer: httpx.Response | None,
-    failure: httpx.TransportError | None, secret: Finding | None,
-) -> list[Row]:  # fmt: skip
+def _connection(
+    config: RunConfig, url: str, remedy: str, stages: Stages, failure: httpx.TransportError | None
+) -> Iterator[Verdict]:
+    """Yield a verdict on each stage of the connection, up to the one that has failed."""
     secure = urlsplit(url).scheme == "https"
-    host = urlsplit(url).hostname
-    beside = (
-        ""
-        if stages.target.rpartition(":")[0].strip("[]") in ("", host)
-        else f" via the proxy at {stages.target}"
-    )
-    untrusted = distrust(failure, url, config.transport.ca_file)
-    cut_in_tls = secure and stages.connected and not stages.encrypted and failure is not None
-    names = ["hub", *(["hub: certificate"] if secure else []), "hub: token and run"]
-    rows: list[Row] = []
-
-    def add_row(outcome: Outcome, seen: str, remedy: str = "") -> list[Row]:
-        rows.append(Row(names[len(rows)], "out", url, outcome, seen, remedy))
-        return rows
-
-    def give_up() -> list[Row]:
-        while len(rows) < len(names):
-            add_row("warn", NOT_REACHED)
-        return rows
-
+    is_direct = stages.target.rpartition(":")[0].strip("[]") in ("", urlsplit(url).hostname)
+    beside = "" if is_direct else f" via the proxy at {stages.target}"
+    silent = isinstance(failure, httpx.TimeoutException)
     if isinstance(failure, httpx.ProxyError):
-        add_row(
-            "fail",
-            f"{beside.strip()}: {failure}",
-            "have the site's proxy let this address through, or name it in NO_PROXY",
-        )
-        return give_up()
+        allow = "have the site's proxy let this address through, or name it in NO_PROXY"
+        yield "fail", f"{beside.strip()}: {failure}", allow
+        return
     if failure is not None and not stages.connected:
-        cause = (
-            "no answer: packets are dropped in transit"
-            if isinstance(failure, httpx.TimeoutException)
-            else _cause(failure)
-        )
+        cause = connection_failure(TimeoutError()) if silent else _cause(failure)
         correct = "correct the proxy in HTTPS_PROXY, HTTP_PROXY or ALL_PROXY, or name the hub in NO_PROXY"
-        add_row("fail", f"{cause}{beside}", correct if beside else remedy)
-        return give_up()
-    add_row("ok", f"connected{beside}")
-    if untrusted is not None:
+        yield "fail", f"{cause}{beside}", correct if beside else remedy
+        return
+    yield "ok", f"connected{beside}", ""
+    if (untrusted := distrust(failure, url, config.transport.ca_file)) is not None:
         finding = Finding.of(untrusted)
-        add_row("fail", finding.message, finding.remedy)
-        return give_up()
-    if cut_in_tls and failure is not None:
-        silent = isinstance(failure, httpx.TimeoutException)
-        seen = (
-            "the server accepts the connection but does not answer"
-            if silent
-            else f"no TLS: {_cause(failure)}"
-        )
-        add_row(
-            "fail",
-            seen,
-            "check that a hub with hub.cert listens there (otherwise use http://) and that no firewall blocks TLS",
-        )
-        return give_up()
+        yield "fail", finding.message, finding.remedy
+        return
+    if failure is not None and secure and not stages.encrypted:
+        check = "check that a hub with hub.cert listens there (otherwise use http://) and that no firewall blocks TLS"
+        yield "fail", SILENT if silent else f"no TLS: {_cause(failure)}", check
+        return
     if secure:
-        add_row("ok", f"verified against {config.transport.ca_file or 'the system CA store'}")
-    if failure is not None or answer is None:
-        silent = isinstance(failure, httpx.TimeoutException)
-        seen = (
-            "the server accepts the connection but does not answer"
-            if silent or failure is None
-            else _cause(failure)
-        )
+        yield "ok", f"verified against {config.transport.ca_file or 'the system CA store'}", ""
+    if failure is not None:
         scheme = "" if secure else "; if it has a certificate, write https://"
-        return add_row("fail", seen, f"check that the hub is running and listening at this address{scheme}")
-    add_row(*_admission(config, answer, secret))
-    return [*rows, *_clock(url, answer)]
+        check = f"check that the hub is running and listening at this address{scheme}"
+        yield "fail", SILENT if silent else _cause(failure), check
 
 
 def _clock(url: str, answer: httpx.Response) -> Iterator[Row]:
@@ -201,8 +165,8 @@ def _clock(url: str, answer: httpx.Response) -> Iterator[Row]:
         yield Row("hub: clock", "here", url, "warn", seen, remedy)
 
 
-def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None) -> tuple[Outcome, str, str]:
-    """Interpret the hub's response as (outcome, observation, remedy)."""
+def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None) -> Verdict:
+    same_version = "use the same version here and at the hub"
     if not answer.headers.get(EPOCH, "").isdigit():
         return (
             "fail",
@@ -212,11 +176,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None
     try:
         problem = Problem.from_json(answer.json())
     except ValueError:
-        return (
-            "fail",
-            f"it answers {answer.status_code} without a reason",
-            "use the same version here and at the hub",
-        )
+        return ("fail", f"it answers {answer.status_code} without a reason", same_version)
     if secret:
         return "fail", secret.message, secret.remedy
     if mismatch := problem.mismatch(here=f"island {config.island.id}", there="the hub"):
@@ -230,11 +190,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None
         return "fail", reason, remedy
     if kind == "other_run":
         return "fail", f"{reason}, and job.name is {config.job.name}", "use the hub's job.name"
-    return (
-        "fail",
-        reason,
-        "wait, and try again" if kind == "busy" else "use the same version here and at the hub",
-    )
+    return ("fail", reason, "wait, and try again" if kind == "busy" else same_version)
 
 
 def _cause(error: BaseException) -> str:
