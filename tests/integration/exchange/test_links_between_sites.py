@@ -18,13 +18,14 @@ import torch.distributed as dist
 from tests.helpers.access import KEY
 from tests.integration.exchange.test_gloo_data_plane import PATIENCE_S, Ends, contents
 from tests.integration.exchange.test_gloo_transport import together
+from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 from torchtitan_diloco.exchange.gloo.process_group import group_on
 from torchtitan_diloco.net.http.client import AcyclicClient, DirectTransport, direct_client
 from torchtitan_diloco.util import network
-from torchtitan_diloco.workflows.check.preflight.gloo import Peer, _other_families
+from torchtitan_diloco.workflows.check.preflight.gloo import _other_families
 
 SIZES = [[0, 5], [5, 0]]
 LAST_ACK_RECEIVED = 56
@@ -131,5 +132,5 @@ def test_islands_that_advertise_different_families_exchange_their_parts(hosts):
 def test_preflight_says_why_two_families_do_not_connect(method, peer, outcomes):
     config = RunConfig()
     config.semi_sync.method = method
-    rows = list(_other_families(config, "127.0.0.1", [Peer(1, peer, 0)]))
+    rows = list(_other_families(config, "127.0.0.1", [IslandConfig(id=1, advertise=peer)]))
     assert [row.outcome for row in rows] == outcomes and all("IPv6" in row.seen for row in rows)

@@ -12,12 +12,13 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.net.reachability import host_and_port, moved_address
@@ -64,7 +65,7 @@ class ProbeListener:
         self.changed = threading.Condition()
         self.dials_until = 0.0
         """Monotonic time at which this side stops connecting to peers; the handshake reports it."""
-        self._expected: set[int] = set()
+        self.expected: set[int] = set()
         self._closed = False
         self._sockets = {purpose: bind(host, port if purpose == "messages" else 0) for purpose in PURPOSES}
         self.ports = {purpose: sock.getsockname()[1] for purpose, sock in self._sockets.items()}
@@ -85,10 +86,7 @@ class ProbeListener:
     def expect(self, island: int, dials_for_s: object) -> None:
         """Expect connections from the island if it will keep trying for long enough."""
         if isinstance(dials_for_s, int | float) and dials_for_s > CONNECTS_WITHIN_S:
-            self._expected.add(island)
-
-    def expects(self, island: int) -> bool:
-        return island in self._expected
+            self.expected.add(island)
 
     def _accept(self, purpose: str, listener: socket.socket) -> None:
         while not self._closed:
@@ -151,21 +149,6 @@ def _read(sock: socket.socket) -> dict[str, Any]:
     return dict(reply)
 
 
-@dataclass(frozen=True, slots=True)
-class Peer:
-    """Another island's configured address. An empty ``advertise`` or port 0 means unset."""
-
-    island: int
-    advertise: str
-    port: int
-
-
-def _peers_of(run: RunConfig, me: int) -> list[Peer]:
-    """The other islands of ``run``, which is the configuration of the run as a whole."""
-    others = [for_island(run, i).island for i in run.table_ids if i != me]
-    return [Peer(other.id, other.advertise, other.port) for other in others]
-
-
 def gloo_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
     """Build the probes for the island configured by ``config``."""
     try:
@@ -185,7 +168,7 @@ def gloo_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
 def _islands(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
     """Run the checks between islands. Raises UserError if this island has no address or cannot bind it."""
     began = time.monotonic()
-    peers = _peers_of(run, config.island.id)
+    peers = [for_island(run, i).island for i in run.table_ids if i != config.island.id]
     host = advertised(config.island.advertise, config.lighthouse.address)
     listener = ProbeListener(host, config.island.port, config.job.name, config.island.id)
     listener.dials_until = until - AFTER_S
@@ -229,24 +212,21 @@ def _lighthouse(address: str) -> Probe:
     return probe
 
 
-def _own_address(host: str, run: RunConfig, peers: list[Peer]) -> Row:
-    """Check the address advertised to peers."""
+def _own_address(host: str, run: RunConfig, peers: list[IslandConfig]) -> Row:
     remedy = (
         "set island.advertise to the address, or the interface, by which the other islands reach this machine"
     )
+    row = partial(Row, "own address", "here", host)
     if run.semi_sync.num_islands == 1 or not resolves_to_loopback(host):
-        return Row("own address", "here", host, "ok", "advertised to peers")
+        return row("ok", "advertised to peers")
     elsewhere = any(peer.advertise and not resolves_to_loopback(peer.advertise) for peer in peers)
     sites = {table.site for table in run.islands if table.site}
     if elsewhere or len(sites) > 1:
-        return Row(
-            "own address", "here", host, "fail", "peers on other machines would connect to themselves", remedy
-        )
-    seen = "a loopback address: valid only if all islands run on this machine"
-    return Row("own address", "here", host, "warn", seen, remedy)
+        return row("fail", "peers on other machines would connect to themselves", remedy)
+    return row("warn", "a loopback address: valid only if all islands run on this machine", remedy)
 
 
-def _other_families(config: RunConfig, host: str, peers: list[Peer]) -> Iterator[Row]:
+def _other_families(config: RunConfig, host: str, peers: list[IslandConfig]) -> Iterator[Row]:
     """Report each peer whose address is of another family than this island's, because gloo connects only one."""
     own = families(host)
     remedy = "set island.advertise to an IPv4 address on all islands, or to an IPv6 address on all"
@@ -254,7 +234,7 @@ def _other_families(config: RunConfig, host: str, peers: list[Peer]) -> Iterator
         theirs = families(peer.advertise) if peer.advertise else set()
         if not theirs or theirs & own:
             continue
-        row = partial(Row, f"island {peer.island}: address family", "out", peer.advertise)
+        row = partial(Row, f"island {peer.id}: address family", "out", peer.advertise)
         mixed = f"this island advertises {host}, so one of the two has IPv4 and the other IPv6"
         if config.semi_sync.traits.per_step:
             yield row("fail", f'{mixed}, and method "{config.semi_sync.method}" needs one family', remedy)
@@ -285,9 +265,9 @@ def _unknown(config: RunConfig, host: str, count: int) -> Row:
     )
 
 
-def _outward(peer: Peer, place: Place, listener: ProbeListener, config: RunConfig) -> Probe:
+def _outward(peer: IslandConfig, place: Place, listener: ProbeListener, config: RunConfig) -> Probe:
     run, me = config.job.name, config.island.id
-    who = f"island {peer.island}"
+    who = f"island {peer.id}"
     messages = Probe(
         f"{who}: messages", "out", address_text(place),
         f"open TCP to {address_text(place)}, outbound here and inbound there, {OR_HUB}", lambda until: check(until),
@@ -310,7 +290,7 @@ def _outward(peer: Peer, place: Place, listener: ProbeListener, config: RunConfi
             return [
                 messages.row("warn", str(error), f"run preflight of {who} before it trains, at the same time")
             ]
-        listener.expect(peer.island, reply.get("dials_for_s"))
+        listener.expect(peer.id, reply.get("dials_for_s"))
         rows = [messages.row("ok", "its preflight answers")]
         return rows + _data_ports(who, place[0], reply, run, me, until)
 
@@ -328,13 +308,12 @@ def _data_ports(who: str, host: str, reply: dict[str, object], run: str, me: int
         remedy = (
             f"open TCP to ports {reply.get('range')} of {host}, outbound here and inbound there, {OR_HUB}"
         )
+        row = partial(Row, f"{who}: {purpose}", "out", address_text(place))
         try:
             greet(place, run, me, until)
-            return Row(f"{who}: {purpose}", "out", address_text(place), "ok", "its preflight answers")
+            return row("ok", "its preflight answers")
         except (OSError, UnexpectedPeer) as error:
-            return Row(
-                f"{who}: {purpose}", "out", address_text(place), "fail", connection_failure(error), remedy
-            )
+            return row("fail", connection_failure(error), remedy)
 
     checks = [
         in_background(check_port, purpose, int(ports[purpose]))
@@ -356,22 +335,22 @@ def _greet_with_retry(place: Place, run: str, me: int, until: float) -> dict[str
         time.sleep(AGAIN_S)
 
 
-def _inward(peer: Peer, host: str, listener: ProbeListener) -> Probe:
-    who = f"island {peer.island}"
+def _inward(peer: IslandConfig, host: str, listener: ProbeListener) -> Probe:
+    who = f"island {peer.id}"
     ports = ", ".join(f"{port} ({purpose})" for purpose, port in listener.ports.items())
     remedy = f"open TCP from {peer.advertise} to {host}, ports {listener.ports['messages']} and {ephemeral_ports()}, {OR_HUB}"
 
     def check(until: float) -> list[Row]:
         with listener.changed:
             listener.changed.wait_for(
-                lambda: not listener.missing(peer.island), max(0.0, until - time.monotonic() - 0.3)
+                lambda: not listener.missing(peer.id), max(0.0, until - time.monotonic() - 0.3)
             )
-        missing = listener.missing(peer.island)
+        missing = listener.missing(peer.id)
         if not missing:
             return [probe.row("ok", "the peer connected to all ports")]
         if len(missing) < len(PURPOSES):
             return [probe.row("fail", f"the peer connected, but not to {' and '.join(missing)}")]
-        if listener.expects(peer.island):
+        if peer.id in listener.expected:
             return [probe.row("fail", "its preflight is running, but no connection arrived")]
         seen = "no connection arrived; if its preflight was running, this direction is blocked"
         return [probe.row("warn", seen)]
@@ -402,7 +381,7 @@ def ephemeral_ports() -> str:
     return f"{low}-{high}"
 
 
-def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
+def require_free_port(config: RunConfig) -> None:
     """Raise UserError if ``island.port`` is unavailable or several local islands would share it."""
     port = config.island.port
     islands = config.semi_sync.num_islands
@@ -416,7 +395,7 @@ def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((host, port))
+            probe.bind(("127.0.0.1", port))
             probe.listen(1)
         except OSError as error:
             state = "taken" if error.errno == errno.EADDRINUSE else f"unavailable ({error.strerror})"

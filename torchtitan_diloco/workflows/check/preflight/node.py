@@ -101,7 +101,7 @@ def await_released_gpus() -> None:
 
 def _gpus(ranks: int, folder: Path) -> Probe:
     """Build the GPU probe. ``folder`` is the island's folder."""
-    given = int(os.environ.get("SLURM_GPUS_ON_NODE") or 0)
+    given = _slurm_number("GPUS_ON_NODE")
 
     def look(until: float) -> list[Row]:
         if shutil.which("nvidia-smi") is None:
@@ -206,16 +206,16 @@ def _driver(supported: str, built_for: str) -> list[Row]:
     runs = driver_runs(supported, built_for)
     if runs is None:
         return []
-    place = os.uname().nodename
-    if runs:
-        return [Row("driver", "here", place, "ok", f"CUDA {supported}, and PyTorch is for {built_for}")]
+    seen = f"CUDA {supported}, and PyTorch is for {built_for}"
     remedy = (
         f"install PyTorch for CUDA {supported.partition('.')[0]} with TORCH_INDEX_URL "
         "(docs/guides/slurm.md#install-on-a-cluster), "
         "or load the site's module with "
         "CUDA's forward compatibility"
     )
-    return [Row("driver", "here", place, "fail", f"CUDA {supported}, and PyTorch is for {built_for}", remedy)]
+    return [
+        Row("driver", "here", os.uname().nodename, "ok" if runs else "fail", seen, "" if runs else remedy)
+    ]
 
 
 def _local(folder: str) -> Probe:
