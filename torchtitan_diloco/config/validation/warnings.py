@@ -35,22 +35,6 @@ _OUTER_IS_NOT_USED = {
     "local_sgd": "the islands' parameters are replaced by their mean",
 }
 
-_USELESS: tuple[tuple[str, tuple[str, ...], Callable[..., bool], str], ...] = (
-    (
-        "semi_sync.outer.min_lr_factor",
-        ("semi_sync.outer.schedule",),
-        lambda factor, schedule: schedule == "constant",
-        '{0}: has no effect with semi_sync.outer.schedule = "{1}"',
-    ),
-    (
-        "semi_sync.fragment_by",
-        ("semi_sync.module_fqns_per_fragment",),
-        lambda by, lists: bool(lists),
-        "{0}: has no effect with semi_sync.module_fqns_per_fragment, which defines the fragments",
-    ),
-)
-"""(key, others, when it has no effect, the note)."""
-
 _OF_ITS_LOADER = (
     "training.dataset",
     "training.dataset_path",
@@ -196,33 +180,27 @@ def _graph_notes(config: RunConfig) -> Iterator[Finding]:
         yield Finding(note, "set training.disable_cuda_graphs = true")
 
 
+def _useless(key: str, cause: str) -> Finding:
+    return Finding(f"{key}: has no effect with {cause}", "remove it")
+
+
 def _method_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Finding]:
     sync = config.semi_sync
+    method = f'semi_sync.method = "{sync.method}"'
     if sync.traits.per_step:
         if sync.merge.weight != "equal" and origins["semi_sync.merge.weight"] not in DEFAULTS:
-            yield Finding(
-                'semi_sync.merge.weight: has no effect with semi_sync.method = "sync", where all islands have equal '
-                "weight",
-                "remove it",
-            )
+            yield _useless("semi_sync.merge.weight", f"{method}, where all islands have equal weight")
         for key, origin in origins.items():
             if "semi_sync.guard." in key and origin not in DEFAULTS:
-                yield Finding(
-                    f'{key}: has no effect with semi_sync.method = "sync", which exchanges no deltas',
-                    "remove it",
-                )
+                yield _useless(key, f"{method}, which exchanges no deltas")
         if any(key.startswith("islands[") and key.endswith(".semi_sync.sync_every") for key in origins):
             yield Finding(
-                '[[islands]] semi_sync.sync_every: has no effect with semi_sync.method = "sync", which '
-                "averages in every step",
+                f"[[islands]] semi_sync.sync_every: has no effect with {method}, which averages in every step",
                 "remove it",
                 key="semi_sync.sync_every",
             )
         elif config.island.own_sync_every is not None:
-            yield Finding(
-                'island.own_sync_every: has no effect with semi_sync.method = "sync", which averages in every step',
-                "remove it",
-            )
+            yield _useless("island.own_sync_every", f"{method}, which averages in every step")
     elif (
         not (sync.traits.standalone or config.training.tokens or config.training.cooldown_tokens)
         and sync.sync_every > config.training.steps
@@ -233,10 +211,12 @@ def _method_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Fin
             "lower it",
         )
     if sync.traits.has_slots:
-        for key, others, is_useless, note in _USELESS:
-            values = [get(config, other) for other in others]
-            if origins[key] not in DEFAULTS and is_useless(get(config, key), *values):
-                yield Finding(note.format(key, *values), "remove it")
+        if origins["semi_sync.outer.min_lr_factor"] not in DEFAULTS and sync.outer.schedule == "constant":
+            yield _useless("semi_sync.outer.min_lr_factor", 'semi_sync.outer.schedule = "constant"')
+        if origins["semi_sync.fragment_by"] not in DEFAULTS and sync.module_fqns_per_fragment:
+            yield _useless(
+                "semi_sync.fragment_by", "semi_sync.module_fqns_per_fragment, which defines the fragments"
+            )
     if sync.traits.standalone and sync.num_islands > 1:
         yield Finding(
             f'semi_sync.method = "none": the {sync.num_islands} islands train on their own',
@@ -247,10 +227,7 @@ def _method_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[Fin
         for key, origin in origins.items():
             needs_exchange = key.startswith("semi_sync.") and not key.startswith(_WITHOUT_EXCHANGE)
             if needs_exchange and origin not in DEFAULTS:
-                yield Finding(
-                    f'{key}: has no effect with semi_sync.method = "none", which exchanges nothing',
-                    "remove it",
-                )
+                yield _useless(key, f"{method}, which exchanges nothing")
     fixed_shards = sync.fragments > 1 or sync.overlap or sync.traits.hub_clock
     has_own_sources = config.data.sources and not config.data.shared
     if has_own_sources and fixed_shards and config.data.assignment != "elastic":
