@@ -99,7 +99,7 @@ def test_every_small_recipe_keeps_its_method(recipe):
     plain = load_config(api.init("plain.toml", recipe=recipe)).config
     method = attrgetter("method", "sync_every", "fragments", "overlap", "merge", "outer")
     assert method(config.semi_sync) == method(plain.semi_sync)
-    assert interval_notes(config) == []
+    assert not any(interval_notes(config))
     corpus()
     assert warnings() == []
 

@@ -270,7 +270,7 @@ def test_the_default_interval_has_room_for_the_fragments_and_the_overlap(flags, 
 
 
 def test_a_lone_island_may_have_any_interval():
-    assert interval_notes(load("--semi_sync.num_islands 1", text='model.name = "llama3"').config) == []
+    assert not any(interval_notes(load("--semi_sync.num_islands 1", text='model.name = "llama3"').config))
 
 
 @pytest.mark.parametrize("flags", ["", HUB])

@@ -297,26 +297,22 @@ def _checkpoint_notes(config: RunConfig) -> Iterator[Finding]:
         )
 
 
-def _expert_notes(config: RunConfig) -> list[Finding]:
+def _expert_notes(config: RunConfig) -> Iterator[Finding]:
     model = config.model
     if not model.expert_bias and _may_have_experts(config):
-        return [
-            Finding(
-                "model.expert_bias = false: no routing bias balances the load of the experts",
-                "watch their load, or set it to true",
-                severity="note",
-            )
-        ]
+        yield Finding(
+            "model.expert_bias = false: no routing bias balances the load of the experts",
+            "watch their load, or set it to true",
+            severity="note",
+        )
+        return
     shape = flavor_shape(model.name, model.flavor) if model.name in ("qwen3", "gpt_oss") else None
-    if shape is None or not shape.experts or not config.job.require_hf_export:
-        return []
-    return [
-        Finding(
+    if shape and shape.experts and config.job.require_hf_export:
+        yield Finding(
             f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will be refused",
             "set it to false to train without one",
             severity="note",
         )
-    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,71 +416,61 @@ def _idle_switches(config: RunConfig, written: Collection[str]) -> list[Finding]
     ]
 
 
-def interval_notes(config: RunConfig) -> list[Finding]:
+def interval_notes(config: RunConfig) -> Iterator[Finding]:
     """Note a sync interval at which added sites are unlikely to speed up the run."""
     sync = config.semi_sync
     islands = max(sync.num_islands, len(config.islands))
-    if not sync.traits.outer_loop or islands == 1 or sync.sync_every < LONG_INTERVAL:
-        return []
-    return [
-        Finding(
+    if sync.traits.outer_loop and islands > 1 and sync.sync_every >= LONG_INTERVAL:
+        yield Finding(
             f"semi_sync.sync_every = {sync.sync_every}: added sites may not speed up this run; with a sync every "
             f"{LONG_INTERVAL} steps, three islands trained a small model no faster than the largest one alone",
             "use 20, or the shortest interval that `plan` finds for your links "
             "(see docs/guides/methods.md#settings-to-start-with)",
             severity="note",
         )
-    ]
 
 
-def _tuning_notes(config: SemiSyncConfig) -> list[Finding]:
+def _tuning_notes(config: SemiSyncConfig) -> Iterator[Finding]:
     """Warn about too much outer momentum or too high a rate. The evidence covers outer SGD on the mean and on RDA."""
     outer = config.outer
     traits = config.traits
     if outer.adaptive and config.merge.method == "rda":
-        return [
-            Finding(
-                'semi_sync.merge.method = "rda" raised a small model\'s held-out loss under semi_sync.outer.adaptive',
-                'use "mean" (see docs/guides/outer-step.md#the-adaptive-outer-step)',
-                severity="note",
-            )
-        ]
+        yield Finding(
+            'semi_sync.merge.method = "rda" raised a small model\'s held-out loss under semi_sync.outer.adaptive',
+            'use "mean" (see docs/guides/outer-step.md#the-adaptive-outer-step)',
+            severity="note",
+        )
+        return
     if outer.adaptive and outer.momentum > ADAPTIVE_MOMENTUM:
-        return [
-            Finding(
-                f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it "
-                "further for several islands",
-                "remove it and semi_sync.outer.lr to get the adaptive outer step's defaults "
-                "(see docs/guides/outer-step.md#the-adaptive-outer-step)",
-                severity="note",
-            )
-        ]
+        yield Finding(
+            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it "
+            "further for several islands",
+            "remove it and semi_sync.outer.lr to get the adaptive outer step's defaults "
+            "(see docs/guides/outer-step.md#the-adaptive-outer-step)",
+            severity="note",
+        )
+        return
     if not traits.outer_loop or traits.plain_average or config.num_islands == 1:
-        return []
+        return
     studied = outer.name == "sgd" and config.merge.method == "mean" and outer.lr >= STUDIED_LR
     harmful = [*HARMFUL_MOMENTUM] if studied else []
     if outer.name == "sgd" and config.merge.method in ("mean", "rda") and not traits.gossip:
         harmful.append(HARMFUL_AT_LOW_LR)
     if any(config.sync_every <= h and outer.momentum >= m for h, m in harmful):
-        return [
-            Finding(
-                f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.sync_every = {config.sync_every}: "
-                "such settings raised a small model's held-out loss",
-                "try 0.5 with semi_sync.outer.lr = 0.7, "
-                "or sync less often (see docs/guides/methods.md#settings-to-start-with)",
-                severity="note",
-            )
-        ]
-    if studied and traits.gossip and config.gossip.mix2 == "none" and outer.momentum >= GOSSIP_MOMENTUM:
-        return [
-            Finding(
-                f'semi_sync.outer.lr = {outer.lr:g} is high for semi_sync.gossip.mix2 = "none": '
-                "such settings raised a small model's held-out loss",
-                "try 0.5 (see docs/guides/methods.md#settings-to-start-with)",
-                severity="note",
-            )
-        ]
-    return []
+        yield Finding(
+            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.sync_every = {config.sync_every}: "
+            "such settings raised a small model's held-out loss",
+            "try 0.5 with semi_sync.outer.lr = 0.7, "
+            "or sync less often (see docs/guides/methods.md#settings-to-start-with)",
+            severity="note",
+        )
+    elif studied and traits.gossip and config.gossip.mix2 == "none" and outer.momentum >= GOSSIP_MOMENTUM:
+        yield Finding(
+            f'semi_sync.outer.lr = {outer.lr:g} is high for semi_sync.gossip.mix2 = "none": '
+            "such settings raised a small model's held-out loss",
+            "try 0.5 (see docs/guides/methods.md#settings-to-start-with)",
+            severity="note",
+        )
 
 
 def _held_out_warnings(config: RunConfig) -> list[Finding]:
@@ -508,7 +494,7 @@ def _held_out_warnings(config: RunConfig) -> list[Finding]:
     return [*dict.fromkeys(found), *_different_samples(config)]
 
 
-def _different_samples(config: RunConfig) -> list[Finding]:
+def _different_samples(config: RunConfig) -> Iterator[Finding]:
     """Compare the islands' tables. Paths differ between sites, so `status` compares the data itself."""
     sizes = {}
     data = set()
@@ -529,21 +515,16 @@ def _different_samples(config: RunConfig) -> list[Finding]:
             own_sources.add(frozenset(os.path.basename(os.path.normpath(s.path)) for s in own.data.sources))
     consequence = "so their held-out losses are not comparable"
     if len(data) > 1 or (config.data.held_out and len(own_sources) > 1):
-        return [
-            Finding(
-                f"validation.dataset_path: the islands validate on different data, {consequence}",
-                "give all of them the same corpus",
-            )
-        ]
-    if len(set(sizes.values())) > 1:
+        yield Finding(
+            f"validation.dataset_path: the islands validate on different data, {consequence}",
+            "give all of them the same corpus",
+        )
+    elif len(set(sizes.values())) > 1:
         listed = ", ".join(f"island {island}: {size}" for island, size in sizes.items())
-        return [
-            Finding(
-                f"validation.sequences: the islands validate on different numbers of sequences ({listed}), {consequence}",
-                "set it for the whole run, instead of validation.steps",
-            )
-        ]
-    return []
+        yield Finding(
+            f"validation.sequences: the islands validate on different numbers of sequences ({listed}), {consequence}",
+            "set it for the whole run, instead of validation.steps",
+        )
 
 
 def placeholder_warnings(config: RunConfig) -> Iterator[Finding]:
