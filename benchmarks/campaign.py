@@ -26,7 +26,7 @@ from pathlib import Path
 
 from harness.simulation import RECIPE, Fault, Hardware, Simulation, simulate
 from harness.sites import Site
-from torchtitan_diloco.slurm.restarts import PAUSES_S, Restart, RestartPolicy
+from torchtitan_diloco.slurm.restarts import PAUSES_S, Restart, after_crash
 from torchtitan_diloco.workflows.plan.links import traffic
 
 HOUR_S, WEEK_S = 3600.0, 7 * 86400.0
@@ -63,7 +63,6 @@ def run_jobs(run: Simulation, site: Site, jobs: Jobs, failures: Sequence[NodeFai
     """Run the site's jobs. Any exit other than a crash gives up the allocation."""
     clock = run.clock
     job = run.scenario.islands[site.island.id].job
-    policy = RestartPolicy(job.node_counts, job.wanted.restarts)
     for begin, end in jobs:
         last = end - margin_s(run, site)
         dead: set[int] = set()
@@ -83,7 +82,9 @@ def run_jobs(run: Simulation, site: Site, jobs: Jobs, failures: Sequence[NodeFai
             if lost_node:
                 clock.sleep(NOTICE_S)
             restarts = restarts if site.checkpoint_step == checkpoint else 0
-            restart = policy.after_crash(
+            restart = after_crash(
+                job.node_counts,
+                max_restarts=job.wanted.restarts,
                 healthy=job.nodes - len(dead),
                 lost_node=lost_node,
                 restarts=restarts,

@@ -324,16 +324,11 @@ def of_island(
     print(f"island {island}: {running} running {ended}, {waiting} waiting cancelled")
 
 
-def drain(folder: Path, running: Sequence[client.Queued]) -> None:
-    """Tell the running jobs of the island in ``folder`` to save and exit."""
-    stop(folder, running)
-    client.signal_script(running, DRAIN)
+def drain(folder: Path, jobs: Sequence[client.Queued]) -> None:
+    """Tell the running ``jobs`` of the island in ``folder`` to save and exit.
 
-
-def stop(folder: Path, jobs: Sequence[client.Queued] = ()) -> None:
-    """Write the island's stop file, because a job that Slurm is still preparing receives no signals.
-
-    Each of the running ``jobs`` also gets a file of its own, which stays when `submit` removes the stop file.
+    The island gets a stop file, because a job that Slurm is still preparing receives no signals.
+    Each job also gets a file of its own, which stays when `submit` removes the stop file.
     """
     try:
         IslandPaths(folder).stop.write_text(DRAIN_REASON)
@@ -344,6 +339,7 @@ def stop(folder: Path, jobs: Sequence[client.Queued] = ()) -> None:
         warn(f"{folder} is not here: a job that has only just started may miss this; see `slurm status`")
     except OSError as error:
         warn(str(unwritable(IslandPaths(folder).stop, error)))
+    client.signal_script(jobs, DRAIN)
 
 
 def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:

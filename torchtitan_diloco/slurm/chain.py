@@ -202,12 +202,9 @@ class Chain:
         else:
             self._say(f"{self.title} has jobs already ({_numbers(jobs)}); nothing was submitted")
 
-    def _all_jobs(self) -> list[Queued]:
-        return self._jobs_named(self._job.name)
-
-    def _jobs_named(self, *names: str) -> list[Queued]:
+    def _all_jobs(self, *other_names: str) -> list[Queued]:
         near = jobs_near(self._run, self._job.config.island.id, self._cluster)
-        return [queued for queued in near if queued.name in names]
+        return [queued for queued in near if queued.name in (self._job.name, *other_names)]
 
     def _try_new_options(self, jobs: Sequence[Queued]) -> str:
         """Raise UserError if pending jobs would get options with which none can start. Return why that is unknown, or ""."""
@@ -292,7 +289,7 @@ class Chain:
                 account_token()  # a compute node may not be able to write it
         try:
             self._logs.mkdir(parents=True, exist_ok=True)
-            queued = self._jobs_named(self._job.name, self._job.name + GAP)
+            queued = self._all_jobs(self._job.name + GAP)
             forget_others(self._logs, queued)
             protect_copies(self._logs)
             note_clusters(self.folder, [self._cluster, *(job.cluster for job in queued)])

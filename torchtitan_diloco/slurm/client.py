@@ -113,14 +113,26 @@ def try_out(script: str) -> str:
     return "\n".join(estimates or lines).removeprefix("sbatch: ")
 
 
-def queued(cluster: str = "") -> list[Queued]:
+def queued(cluster: str, *options: str) -> list[Queued]:
     """Return the user's unfinished jobs in all partitions, oldest first. ``cluster`` is a value of ``--clusters``."""
-    return _listed(cluster)
+    # The id, because $USER is another user's after `su`. Without --all, a hidden partition shows no jobs.
+    selection = [*_on(cluster), "--all", "--user", str(os.getuid()), *options]
+    # Only with its header does squeue name each row's cluster, and two clusters may use the same job id.
+    printed = _call(["squeue", *selection, "--format", "%A|%j|%T|%L|%r|%S"]).stdout
+    names_clusters = cluster or os.environ.get("SLURM_CLUSTERS")
+    jobs = []
+    for line in printed.split("\n"):
+        if names_clusters and line.startswith("CLUSTER: "):
+            cluster = line.removeprefix("CLUSTER: ")
+        elif row := _ROW.fullmatch(line):
+            number, name, state, left, why, start = row.groups()
+            jobs.append(Queued(int(number), name, state, left, why, start, cluster))
+    return sorted(jobs, key=lambda job: job.number)
 
 
 def find(number: int, cluster: str = "") -> Queued | None:
     """Return one of the user's jobs, even if it has just ended."""
-    return next((job for job in _listed(cluster, "--states=all") if job.number == number), None)
+    return next((job for job in queued(cluster, "--states=all") if job.number == number), None)
 
 
 def working_directory(job: Queued) -> str:
@@ -169,10 +181,10 @@ def signal_script(jobs: Iterable[Queued], signal: str) -> None:
     _scancel(jobs, ["--batch", f"--signal={signal}"], lambda job: job.state in has_script)
 
 
-def cluster_of(script: str, environment: Mapping[str, str] = os.environ) -> str:
+def cluster_of(script: str) -> str:
     """Return the value of ``--clusters`` with which a script is submitted; "" for the default cluster."""
     given = _CLUSTERS.findall(script.partition("\n\n")[0])
-    return given[-1] if given else environment.get("SBATCH_CLUSTERS") or environment.get("SLURM_CLUSTERS", "")
+    return given[-1] if given else os.environ.get("SBATCH_CLUSTERS") or os.environ.get("SLURM_CLUSTERS", "")
 
 
 def require_one_cluster(script: str) -> None:
@@ -217,9 +229,9 @@ def for_script(script: str, environment: Mapping[str, str] = os.environ) -> dict
     return {name: value for name, value in environment.items() if counts(name)}
 
 
-def without_defaults(environment: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """Return ``environment`` without the variables that filter or format what squeue, scancel and scontrol see."""
-    kept = {name: value for name, value in environment.items() if not name.startswith(_DEFAULTS)}
+def without_defaults() -> dict[str, str]:
+    """Return the environment without the variables that filter or format what squeue, scancel and scontrol see."""
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(_DEFAULTS)}
     return kept | {"SLURM_TIME_FORMAT": "standard"}
 
 
@@ -233,22 +245,6 @@ def _subjects(option: str, value: str) -> set[str]:
 
 def _on(cluster: str) -> list[str]:
     return [f"--clusters={cluster}"] if cluster else []
-
-
-def _listed(cluster: str, *options: str) -> list[Queued]:
-    # The id, because $USER is another user's after `su`. Without --all, a hidden partition shows no jobs.
-    selection = [*_on(cluster), "--all", "--user", str(os.getuid()), *options]
-    # Only with its header does squeue name each row's cluster, and two clusters may use the same job id.
-    printed = _call(["squeue", *selection, "--format", "%A|%j|%T|%L|%r|%S"]).stdout
-    names_clusters = cluster or os.environ.get("SLURM_CLUSTERS")
-    jobs = []
-    for line in printed.split("\n"):
-        if names_clusters and line.startswith("CLUSTER: "):
-            cluster = line.removeprefix("CLUSTER: ")
-        elif row := _ROW.fullmatch(line):
-            number, name, state, left, why, start = row.groups()
-            jobs.append(Queued(int(number), name, state, left, why, start, cluster))
-    return sorted(jobs, key=lambda job: job.number)
 
 
 def _scancel(jobs: Iterable[Queued], options: Sequence[str], is_missed: Callable[[Queued], bool]) -> None:

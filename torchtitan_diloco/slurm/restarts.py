@@ -12,6 +12,7 @@ import math
 import os
 import re
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -47,39 +48,32 @@ class Restart:
     pause_s: int
 
 
-@dataclass(frozen=True, slots=True)
-class RestartPolicy:
-    """The restarts that one job allows.
+def after_crash(
+    sizes: Sequence[int],
+    *,
+    healthy: int,
+    lost_node: bool,
+    restarts: int,
+    max_restarts: int,
+    left_s: float,
+    walltime_s: float,
+) -> Restart | str:
+    """Return the restart, or the reason to end the job instead.
 
-    Attributes:
-        node_counts: Sizes that the island can have, largest first.
-        max_restarts: ``slurm.restarts``.
+    Args:
+        sizes: The island's `node_counts`.
+        healthy: Number of usable nodes.
+        lost_node: Whether a node failed. That explains the crash, so the restart is not limited by ``max_restarts``.
+        restarts: Restarts since the latest new checkpoint.
     """
-
-    node_counts: tuple[int, ...]
-    max_restarts: int
-
-    def after_crash(
-        self, *, healthy: int, lost_node: bool, restarts: int, left_s: float, walltime_s: float
-    ) -> Restart | str:
-        """Return the restart, or the reason to end the job instead.
-
-        Args:
-            healthy: Number of usable nodes.
-            lost_node: Whether a node failed. That explains the crash, so the restart is not limited by ``restarts``.
-            restarts: Restarts since the latest new checkpoint.
-        """
-        nodes = next((count for count in self.node_counts if count <= healthy), 0)
-        if not nodes:
-            return (
-                f"{healthy} of {self.node_counts[0]} nodes are usable, and the island needs {self.node_counts[-1]} "
-                "(slurm.min_nodes)"
-            )
-        if not lost_node and restarts >= self.max_restarts:
-            return f"{restarts} restarts have left no new checkpoint (slurm.restarts = {self.max_restarts})"
-        if not has_time(left_s, walltime_s):
-            return f"only {max(0, left_s):.0f} s of walltime are left"
-        return Restart(nodes, PAUSES_S[min(restarts, len(PAUSES_S) - 1)])
+    nodes = next((count for count in sizes if count <= healthy), 0)
+    if not nodes:
+        return f"{healthy} of {sizes[0]} nodes are usable, and the island needs {sizes[-1]} (slurm.min_nodes)"
+    if not lost_node and restarts >= max_restarts:
+        return f"{restarts} restarts have left no new checkpoint (slurm.restarts = {max_restarts})"
+    if not has_time(left_s, walltime_s):
+        return f"only {max(0, left_s):.0f} s of walltime are left"
+    return Restart(nodes, PAUSES_S[min(restarts, len(PAUSES_S) - 1)])
 
 
 def has_time(left_s: float, walltime_s: float) -> bool:

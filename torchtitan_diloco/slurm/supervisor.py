@@ -21,7 +21,7 @@ from torchtitan_diloco.slurm.restarts import (
     WAITED,
     Progress,
     Restart,
-    RestartPolicy,
+    after_crash,
     append_to_starts,
     batch_notice,
     excluded_nodes,
@@ -356,10 +356,12 @@ class Supervisor:
             state.restarts = 0
         if self._facts.warned or self._stop.exists():
             return False
-        restart = RestartPolicy(tuple(state.node_counts), state.max_restarts).after_crash(
+        restart = after_crash(
+            state.node_counts,
             healthy=len(state.healthy),
             lost_node=lost_node,
             restarts=state.restarts,
+            max_restarts=state.max_restarts,
             left_s=self._left_s,
             walltime_s=self._walltime_s,
         )
