@@ -3,6 +3,7 @@
 import errno
 import re
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar
 
@@ -163,6 +164,15 @@ def unwritable(path: Path, error: OSError, setting: str = "job.dump_folder") -> 
         why = os_reason(error).lower()
         remedy = f"make it writable, or set {setting} to another folder"
     return UserError(f"{setting}: cannot write {path}: {why}; {remedy}")
+
+
+@contextmanager
+def writing_to(path: Path, setting: str = "job.dump_folder") -> Iterator[None]:
+    """Turn an OSError into `unwritable`."""
+    try:
+        yield
+    except OSError as error:
+        raise unwritable(path, error, setting) from None
 
 
 def refused_by_disk(error: BaseException) -> OSError | None:

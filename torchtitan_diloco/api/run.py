@@ -14,7 +14,7 @@ from typing import Any, Literal
 from torchtitan_diloco.api.calls import call
 from torchtitan_diloco.api.repeats import replace_export
 from torchtitan_diloco.cli.sources import run_folders
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import UserError, writing_to
 from torchtitan_diloco.observe.reading import RESUMES, EventTail, curve
 from torchtitan_diloco.observe.scores import Score, scores
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
@@ -189,13 +189,13 @@ class Run:
             call("export", {"flags": [*flags, f"--output={output}"]})
             return output
         old = output.resolve()
-        try:
-            with TemporaryDirectory(prefix=f".{old.name}-", dir=old.parent) as scratch:
-                new = Path(scratch, "new")
-                inputs, _ = call("export", {"flags": [*flags, f"--output={new}"]}, quiet=True)
-                replace_export(old, new, overwrite, inputs)
-        except OSError as error:
-            raise unwritable(output, error, "output") from None
+        with (
+            writing_to(output, "output"),
+            TemporaryDirectory(prefix=f".{old.name}-", dir=old.parent) as scratch,
+        ):
+            new = Path(scratch, "new")
+            inputs, _ = call("export", {"flags": [*flags, f"--output={new}"]}, quiet=True)
+            replace_export(old, new, overwrite, inputs)
         return output
 
     def generate(

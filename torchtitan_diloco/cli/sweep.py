@@ -18,7 +18,7 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import escape
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
-from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError, unwritable
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError, writing_to
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.observe.views.terminal import grids, warning_lines, wide_console
 from torchtitan_diloco.util.files import write_whole
@@ -166,10 +166,8 @@ def execute(sweep: Sweep, edges: Dependencies) -> int:
         results = Results(sweep.trials)
         show(results)
         for name, text in results.csv_files().items():
-            try:
+            with writing_to(sweep.folder / name):
                 write_whole(sweep.folder / name, [text.encode()])
-            except OSError as error:
-                raise unwritable(sweep.folder / name, error) from None
             say(edges.console, f"wrote {sweep.folder / name}")
     left = {run["state"] for run in results.runs}.difference(FINAL)
     return EXIT_DONE if not left else EXIT_FAILED if left == {"failed"} else EXIT_RESUMABLE

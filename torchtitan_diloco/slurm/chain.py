@@ -9,7 +9,7 @@ from pathlib import Path
 
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.parsing.toml_text import changed_keys
-from torchtitan_diloco.errors import UserError, WrongToken, unwritable
+from torchtitan_diloco.errors import UserError, WrongToken, writing_to
 from torchtitan_diloco.net.tokens import account_token
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.slurm import client
@@ -287,7 +287,7 @@ class Chain:
         if self._job.config.uses_account_token:
             with suppress(WrongToken):  # the job then keeps a token in the dump folder
                 account_token()  # a compute node may not be able to write it
-        try:
+        with writing_to(self.folder):
             self._logs.mkdir(parents=True, exist_ok=True)
             queued = self._all_jobs(self._job.name + GAP)
             forget_others(self._logs, queued)
@@ -295,8 +295,6 @@ class Chain:
             note_clusters(self.folder, [self._cluster, *(job.cluster for job in queued)])
             for name in stale:
                 (self.folder / name).unlink(missing_ok=True)
-        except OSError as error:
-            raise unwritable(self.folder, error) from None
         if was_deleted:
             self._say(f"{self._logs} was missing, and is created again for the queued jobs")
             self._end_delays(jobs)
@@ -345,10 +343,8 @@ class Chain:
         follows = old == self._script or self._pass_script(job, old)
         kept = changes(latest_script(self._logs, job), self._script)
         if LENGTH.intersection(kept):
-            try:
+            with writing_to(self._logs):
                 LogPaths(self._logs).job_file(job.number, JobFile.EXTENDED).touch()
-            except OSError as error:
-                raise unwritable(self._logs, error) from None
         if kept:
             requeues = self._job.wanted.requeue or "--time-min" in options(old)
             also = ", also when it requeues itself" if requeues and not follows else ""
@@ -361,10 +357,8 @@ class Chain:
         """Leave the script for a job's next start, and return whether the job can take it."""
         if not (can_take(old, self._script) or self._update_options(job, old)):
             return False
-        try:
+        with writing_to(self._logs):
             leave_newer(self._logs, job, self._script)
-        except OSError as error:
-            raise unwritable(self._logs, error) from None
         return True
 
     def _update_options(self, job: Queued, old: str) -> bool:

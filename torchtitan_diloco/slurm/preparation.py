@@ -10,7 +10,7 @@ from pathlib import Path
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.site.progress import is_unprepared
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import UserError, writing_to
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.job import PREPARE, Job
@@ -42,12 +42,10 @@ def submit_preparation(job: Job, render: Callable[[Sequence[str]], str], say: Ca
         return
     script = render([name, *_startable_options(job)])
     client.cancel(queued)  # the new job takes up their work
-    try:
+    with writing_to(island.path):
         island.logs.mkdir(parents=True, exist_ok=True)
         log.write_text("")
         island.preparing.touch()
-    except OSError as error:
-        raise unwritable(island.path, error) from None
     output = f"--output={str(log).replace('%', '%%')}"
     submitted = client.submit_visible(script, output, "--open-mode=append")
     say(

@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from torchtitan_diloco.config.folders import run_folder
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import UserError, writing_to
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.client import Queued
 from torchtitan_diloco.slurm.job import GAP, PREPARE, Job, job_name
@@ -193,10 +193,8 @@ def match_gap_job(
 
 def _retire(job: Queued, logs: Path, warn: Callable[[str], None]) -> None:
     """Cancel a gap job, or let it end without a requeue if it is running."""
-    try:
+    with writing_to(logs):
         LogPaths(logs).job_file(job.number, JobFile.DRAINED).touch()
-    except OSError as error:
-        raise unwritable(logs, error) from None
     if job.is_running:
         warn(
             f"job {job.number} keeps its settings until the end of its gap; to change that now, run `slurm drain` "

@@ -24,7 +24,7 @@ from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import UserError, unwritable, writing_to
 from torchtitan_diloco.observe.reading import read_island, read_state, run_events
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.amendments import differences
@@ -161,28 +161,24 @@ class RunFolder:
         while aside.exists():
             count += 1
             aside = self.path.with_name(f"{self.path.name}.{stamp}-{count}")
-        try:
+        with writing_to(self.path):
             self.path.rename(aside)
             RunPaths(aside).lock.unlink()
             os.close(self._lock)
             self._make(self.path)
             self._acquire()
-        except OSError as error:
-            raise unwritable(self.path, error) from None
         return aside
 
     def clear(self) -> None:
         """Remove the files of a run that never trained. Raise UserError on an I/O error."""
         run = self._paths
-        try:
+        with writing_to(self.path):
             logs = (run.server_log("hub"), run.server_log("lighthouse"))
             for file in (run.config, run.launch_record, run.alerts, *logs):
                 file.unlink(missing_ok=True)
             for folder in (*run.island_folders().values(), run.hub):
                 if folder.exists():
                     shutil.rmtree(folder)
-        except OSError as error:
-            raise unwritable(self.path, error) from None
 
     def write(self, config_text: str, run: dict[str, Any]) -> None:
         """Write config.toml and run.json, each atomically. Raise UserError on an I/O error."""

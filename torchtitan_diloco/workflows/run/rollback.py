@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.data.auditing.history import committed_positions, surviving
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import UserError, writing_to
 from torchtitan_diloco.net.hub_commands import CANNOT_SKIP, RollbackHistory, RollbackRequest, RollbackTarget
 from torchtitan_diloco.net.mark_status import ask_lighthouse
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -126,10 +126,8 @@ class LocalRollback:
             now = max([time.time(), *(each.generation + 1 for each in self._heard)])
             description = rolled_back(target.outer, target.step, self._rollbacks, now, ends)
             note_adopted(self._run, (one for one, _ in self._found))
-            try:
+            with writing_to(self._run):
                 write_request(self._run, target, description)
-            except OSError as error:
-                raise unwritable(self._run, error) from None
             for folder in self._islands.values():  # at once, so that no command shows them as pending
                 withdraw_undone(folder, rollbacks_of(description), agreed_in(description))
             return

@@ -19,7 +19,7 @@ from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.config.schema.fields import get, keys, options, put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION
-from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, unwritable
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, writing_to
 from torchtitan_diloco.observe.reading import run_events
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
@@ -194,11 +194,9 @@ def train(trial: Trial, data: DataIdentity, edges: Dependencies, *, keep_checkpo
         outcome = Outcome("diverged", data=data)
     else:
         outcome = Outcome("failed", reason)
-    try:
+    with writing_to(trial.folder):
         trial.folder.mkdir(parents=True, exist_ok=True)
         write_whole(trial.folder / OUTCOME, [msgspec.json.encode(outcome)])
-    except OSError as error:
-        raise unwritable(trial.folder, error) from None
     if not keep_checkpoints:
         _remove_large_files(trial)
     return outcome
@@ -243,8 +241,6 @@ def _remove_large_files(trial: Trial) -> None:
 
 
 def _remove(folder: Path) -> None:
-    try:
+    with writing_to(folder):
         if folder.exists():
             shutil.rmtree(folder)
-    except OSError as error:
-        raise unwritable(folder, error) from None
