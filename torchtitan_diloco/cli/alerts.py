@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from torchtitan_diloco.cli.arguments import Parser, RunFile
+from torchtitan_diloco.cli.stdio import warn
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
@@ -47,7 +48,7 @@ def main(argv: Sequence[str]) -> int:
     require_expanded(config, [WEBHOOK, PING])
     check_receivers(config.alerts)
     if warning := ignore_warning(config.alerts):
-        print(f"warning: {warning}", file=sys.stderr)
+        warn(warning)
     message = new_message(config.job.name, "test", f"alerts from {socket.gethostname()} arrive here")
     code = EXIT_DONE
     receivers = receivers_of(config.alerts, show_output=True)

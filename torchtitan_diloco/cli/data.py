@@ -23,6 +23,7 @@ from torchtitan_diloco.cli.arguments import (
     shown_as_output,
 )
 from torchtitan_diloco.cli.sources import run_folders
+from torchtitan_diloco.cli.stdio import warn
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import island_configs
@@ -304,9 +305,8 @@ class Push:
                 and is_token_source(path)
                 and described_files(path)
             ):
-                print(
-                    f"warning: {path} has no file list, so a partial copy would look complete; `data verify` writes one",
-                    file=sys.stderr,
+                warn(
+                    f"{path} has no file list, so a partial copy would look complete; `data verify` writes one"
                 )
             self._push(files, place)
 
@@ -537,7 +537,7 @@ def _require_own_tokenizer(manifest: Manifest, vocabulary: Vocabulary | None) ->
 
 def _warn(warnings: Iterable[str]) -> None:
     for warning in filter(None, warnings):
-        print(f"warning: {warning}", file=sys.stderr)
+        warn(warning)
 
 
 def _checked_share(share: str) -> str:

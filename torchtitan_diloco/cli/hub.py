@@ -14,7 +14,7 @@ import tyro
 from torchtitan_diloco.cli.arguments import ISLAND_ID, POSITIONAL, Also, Parser, shown
 from torchtitan_diloco.cli.hub_serve import Serve
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
-from torchtitan_diloco.cli.stdio import print_findings
+from torchtitan_diloco.cli.stdio import print_findings, warn
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, path_items
 from torchtitan_diloco.config.schema.ranges import FOLDER_NAME
@@ -228,18 +228,18 @@ def _init_from_file(file: Path, hosts: Sequence[str], days: int) -> None:
         print(f"Island {island} stays revoked; `hub add` gives it a new token.")
     print_findings(findings.check(run, findings.HUB_HOST))
     for warning in _address_warnings(run):
-        _warn(warning)
+        warn(warning)
     try:
         check_receivers(config.alerts)
     except UserError as error:
-        _warn(error)
+        warn(error)
     if private:
         print(f"{variables} keeps {', '.join(private)} for the systemd unit; only you can read it.")
     backup = shlex.quote(str(folder.path / BACKUP))
     print(f"Copy the credentials and milestones to another machine regularly: bash {backup} HOST:FOLDER")
     if host_scripts.has_systemd():
         for warning in _unit_warnings(run, dropped):
-            _warn(warning)
+            warn(warning)
         print("Start the hub, or restart it if its own settings have changed:\n")
         if not host_scripts.is_lingering():
             print(
@@ -279,7 +279,7 @@ def _add_from_file(file: Path, island: int, hosts: Sequence[str]) -> None:
     is_new = not folder.site(island).exists()
     _write(run, folder, [island], {}, hosts, DAYS)
     if is_new and counts_tables(run) and not hub_state(config):
-        _warn(f"the new table changes {COUNT}; run `hub init`, and give every site its new folder")
+        warn(f"the new table changes {COUNT}; run `hub init`, and give every site its new folder")
 
 
 def _show_certificate(hub: Identity) -> None:
@@ -329,7 +329,7 @@ def _write(
         print(f"  {folder.site(island)}    {site.route}")
     print()
     for warning in (warning for site in sites.values() for warning in site.warnings):
-        _warn(warning)
+        warn(warning)
 
 
 def _unit_warnings(run: Resolved, dropped: Sequence[str]) -> Iterator[str]:
@@ -360,10 +360,6 @@ def _address_warnings(run: Resolved) -> list[str]:
                 f"{setting}: the hub cannot listen on port {number}; {privileged_port_remedy(number)}"
             )
     return found
-
-
-def _warn(warning: object) -> None:
-    print(f"warning: {warning}", file=sys.stderr)
 
 
 def _require_range(option: str, value: int, least: int, most: int) -> None:

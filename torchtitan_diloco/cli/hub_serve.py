@@ -4,7 +4,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -119,7 +119,7 @@ def require_receivers(config: RunConfig, unattended: bool) -> None:
         logging.warning("%s; nothing is sent there until then", error)
 
 
-def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartbeat | None = None) -> None:
+def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartbeat) -> None:
     with quick_imports():
         from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
         from torchtitan_diloco.net.tokens import read_secret
@@ -134,14 +134,18 @@ def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartb
     server = WorkerServer(place, read_secret(hub.worker_secret))
     warn_of_readers(host, hub.cert, server.url)
     logging.info("a worker of the hub of run %s listens on %s", config.job.name, server.url)
-    if port_file is not None:
-        write_port(port_file, server.port)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: server.stop())
-    if heartbeat is not None:
-        heartbeat.port = server.port
+    _announce(server.port, server.stop, port_file, heartbeat)
     with without_repeats():
         server.run()
+
+
+def _announce(port: int, stop: Callable[[], None], port_file: Path | None, heartbeat: Heartbeat) -> None:
+    """Publish a server's port, and let the stop signals end it."""
+    if port_file is not None:
+        write_port(port_file, port)
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stop())
+    heartbeat.port = port
 
 
 def warn_of_readers(host: str, cert: str, url: str) -> None:
@@ -149,12 +153,7 @@ def warn_of_readers(host: str, cert: str, url: str) -> None:
         logging.warning("without hub.cert, tokens and weights travel unencrypted to %s", url)
 
 
-def serve(
-    config: RunConfig,
-    port_file: Path | None,
-    resume_together: bool = False,
-    heartbeat: Heartbeat | None = None,
-) -> None:
+def serve(config: RunConfig, port_file: Path | None, resume_together: bool, heartbeat: Heartbeat) -> None:
     with quick_imports():
         from torchtitan_diloco.hub.core.membership import Timeouts
         from torchtitan_diloco.hub.http.auth import Access
@@ -211,13 +210,8 @@ def serve(
     logging.info("the hub of run %s listens on %s", config.job.name, server.url)
     if not tokens:
         logging.info("it admits the islands and commands that have the token in %s", token_path())
-    if port_file is not None:
-        write_port(port_file, server.port)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: server.stop())
-    if heartbeat is not None:
-        heartbeat.port = server.port
-        server.service.beside.append(heartbeat.beat_in_loop)
+    _announce(server.port, server.stop, port_file, heartbeat)
+    server.service.beside.append(heartbeat.beat_in_loop)
     if config.alerts.ping_file:
         server.service.beside.append(Pings(config.alerts).run)
     publisher = HubPublisher(hub_folder(config), server.is_stopping)

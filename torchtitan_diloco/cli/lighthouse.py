@@ -218,9 +218,7 @@ def _supervise(options: LighthouseOptions, config: RunConfig, overrides: Sequenc
     return supervise(command, options.port_file, on_failure, options.unattended, frozen_s, "Lighthouse")
 
 
-def serve(
-    options: LighthouseOptions, alerts: AlertsConfig | None = None, keeper: MarkKeeper | None = None
-) -> None:
+def serve(options: LighthouseOptions, alerts: AlertsConfig, keeper: MarkKeeper | None) -> None:
     """Run the server until SIGTERM or SIGINT. With a ``keeper``, the islands' marks outlast it.
 
     Raises UserError: torchft missing, port taken, address not ours.
@@ -244,7 +242,7 @@ def serve(
         if options.port_file is not None:
             write_port(options.port_file, port)
         heartbeat.port = int(port)
-        if alerts is not None and alerts.ping_file:
+        if alerts.ping_file:
             from torchtitan_diloco.net.alerts import Pings
 
             start_thread("pings", asyncio.run, Pings(alerts).run(), on_failure=report_only)

@@ -20,6 +20,7 @@ from torchtitan_diloco.cli.arguments import (
     shown_as_output,
 )
 from torchtitan_diloco.cli.preflight import island_of
+from torchtitan_diloco.cli.stdio import warn
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import island_configs
@@ -198,7 +199,7 @@ def _job(options: Selftest, site: str, config: RunConfig, overrides: Sequence[st
     for why, certain in job.refusals():
         if certain and not options.dry_run:
             raise UserError(why)
-        print(f"warning: {why}", file=sys.stderr)
+        warn(why)
     return job
 
 

@@ -13,7 +13,7 @@ import tyro
 
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
 from torchtitan_diloco.cli.sources import run_folders
-from torchtitan_diloco.cli.stdio import print_findings
+from torchtitan_diloco.cli.stdio import print_findings, warn
 from torchtitan_diloco.config.branches import with_cooldown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
@@ -373,8 +373,3 @@ def show_sites(name: str | None) -> None:
     values = {key: shown_value(getattr(profile.site, key)) for key in profile.origins}
     for key, value in values.items():
         print(f"{key:<{max(map(len, values))}} = {value:<24}  {profile.origins[key]}")
-
-
-def warn(words: str) -> None:
-    """Print a warning to stderr, because stdout may carry a job script."""
-    print(f"warning: {words}", file=sys.stderr)

@@ -39,6 +39,10 @@ def print_findings(findings: Iterable[Finding]) -> None:
         print(finding.line, file=sys.stderr)
 
 
+def warn(warning: object) -> None:
+    print(f"warning: {warning}", file=sys.stderr)
+
+
 def escape_unencodable_output() -> None:
     """Print characters that the locale cannot encode as escapes, as stderr does."""
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":

@@ -13,7 +13,6 @@ from rich.text import Text
 
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.run import request_of
-from torchtitan_diloco.cli.validate import problems_of
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import escape
@@ -23,6 +22,7 @@ from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.observe.views.terminal import grids, warning_lines, wide_console
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.util.units import first_names
+from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.run.display import say
 from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder
 from torchtitan_diloco.workflows.run.launch import Dependencies, Request
@@ -203,7 +203,8 @@ def _problems(options: SweepOptions, overrides: Sequence[str]) -> list[str]:
     seeded = [*overrides, *(f"--{key}={options.first_seed}" for key in SEED_KEYS)]
     try:
         request = _request(options, seeded)
-        found = problems_of(load_config(options.file, seeded)) + shared_state(request.config, request.ranks)
+        errors = findings.errors_in(findings.check(load_config(options.file, seeded), findings.SWEEP))
+        found = [*errors, *shared_state(request.config, request.ranks)]
     except UserError as error:
         return str(error).splitlines()
     if not request.config.validation.enable:

@@ -108,11 +108,6 @@ def main(argv: list[str]) -> int:
     return 0
 
 
-def problems_of(resolved: Resolved) -> list[str]:
-    """Return a sweep's errors that loading does not find: those of the sites, the model, the corpora and the paths."""
-    return list(findings.errors_in(findings.check(resolved, findings.SWEEP)))
-
-
 def _summary(config: RunConfig) -> Text:
     sync = config.semi_sync
     shape = known_shape(config)
@@ -171,10 +166,8 @@ def _in_effect(config: RunConfig) -> RunConfig:
     return config_in_effect(config)
 
 
-def remarks(
-    resolved: Resolved, found: Sequence[Finding] | None = None, *, brief: bool = False
-) -> Iterator[Text]:
-    """Yield the islands' and sources' shares, and then the findings. ``found`` saves checking again."""
+def remarks(resolved: Resolved, found: Sequence[Finding], *, brief: bool = False) -> Iterator[Text]:
+    """Yield the islands' and sources' shares, and then the findings."""
     config = resolved.config
     shares = estimated_shares(config, resolved.path)
     if shares:
@@ -189,5 +182,5 @@ def remarks(
             "  Sources at the run's length; an island whose size the file leaves open counts as one rank:"
         )
     yield from (Text(f"    {line}") for line in source_lines(uses))
-    for finding in findings.check(resolved) if found is None else found:
+    for finding in found:
         yield Text(finding.line, style="yellow" if finding.severity == "note" else "bold yellow")

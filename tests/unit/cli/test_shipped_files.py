@@ -9,6 +9,7 @@ from tests.helpers.doc_pages import blocks
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import init, validate
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.plan import shares
 
 FILES = {
@@ -45,7 +46,8 @@ def load(tmp_path, monkeypatch):
 def test_validate_has_no_warning_or_note(name, load, monkeypatch):
     if "bundled:kjv" in FILES[name]:
         monkeypatch.setattr(shares, "training_tokens", lambda sequences, config: BUNDLED_TOKENS)
-    lines = [str(line) for line in validate.remarks(load(name))]
+    run = load(name)
+    lines = [str(line) for line in validate.remarks(run, findings.check(run))]
     remarks = [line for line in lines if line.startswith(("warning:", "note:"))]
     keys = [line.split()[1] for line in remarks if not USER_SUPPLIED.search(line)]
     assert keys == ["semi_sync.sync_every"] * (name in LONG_INTERVALS)
