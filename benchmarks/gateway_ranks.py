@@ -17,6 +17,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from torchtitan_diloco.config.parsing.toml_text import flatten
 from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
@@ -31,7 +32,6 @@ from torchtitan_diloco.island.parameters import IslandParameters, local_part
 from torchtitan_diloco.semi_sync import Setup, make_method
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.outer_state import OuterParts
-from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 RANKS, FRAGMENTS, LAYERS = 4, 4, 16
 WARM_UP, STEPS, NEVER = 6, 12, 1000

@@ -12,9 +12,9 @@ from harness.guarded_runs import Case, Island, Result
 from harness.settings import recipe_tables
 from harness.simulation import RECIPE
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.parsing.toml_text import flatten
 from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
-from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 EXCHANGE_STEPS = 1.0  # of the fastest site, for an upload and a download on 2 Gbit/s
 SETTINGS: dict[str, Any] = dict(flatten(recipe_tables(RECIPE)["semi_sync"], ""))

@@ -13,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 from harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
+from torchtitan_diloco.config.parsing.toml_text import flatten
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.data.reading.listed import ListedSource
@@ -29,7 +30,6 @@ from torchtitan_diloco.semi_sync.data.end_of_data import leave_without_data
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.util import runtime
-from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 OUT_OF_DATA, HANDS_OVER = "no data", "no data, and still the newest model"
 """Why a job ends whose loader has ended. Only the first also ends its chain."""

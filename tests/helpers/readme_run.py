@@ -7,7 +7,7 @@ import tomli_w
 
 from harness.settings import with_settings
 from tests.helpers.doc_pages import blocks, commands
-from torchtitan_diloco.workflows.run.sweep.grid import flatten
+from torchtitan_diloco.config.parsing.toml_text import flatten
 
 README = blocks("../README.md")
 LAPTOP_FILE, CLUSTER_KEYS = (text for kind, text in README if kind == "toml")

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
-from torchtitan_diloco.config.parsing.toml_text import by_dotted_key, changed_keys, written_values
+from torchtitan_diloco.config.parsing.toml_text import changed_keys, flatten, written_values
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.slurm import client
@@ -115,7 +115,7 @@ def _rendezvous(script: str) -> list[Any]:
     values = _settings(script)
     for table in values.get("islands", ()):
         if f"\nisland={table.get('id')}\n" in script:
-            values |= by_dotted_key(table)
+            values.update(flatten(table))
     with suppress(ValueError, WrongValue, IndexError):
         words = shlex.split(_OVERRIDES.findall(script)[0].removeprefix("settings=(").removesuffix(")"))
         for given in parse_overrides(words):

@@ -157,10 +157,7 @@ def versions(timeout_s: float) -> dict[str, str]:
         "platform": platform.platform(),
     }
     for package in ("torch", "torchtitan"):
-        try:
-            found[package] = importlib.metadata.version(package)
-        except importlib.metadata.PackageNotFoundError:
-            found[package] = "not installed"
+        found[package] = installed(package) or "not installed"
     found["torchft"] = torchft_version() or "not installed"
     try:
         asked = subprocess.run(

@@ -7,9 +7,9 @@ from pathlib import Path
 from benchmarks.speed_up.arms import RECIPE_SPEEDS
 from harness.settings import Settings
 from torchtitan_diloco.cli.init import draft_of
+from torchtitan_diloco.config.parsing.toml_text import flatten
 from torchtitan_diloco.workflows.init import CLUSTER_RECIPE
 from torchtitan_diloco.workflows.init.draft import Inputs
-from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 HUB_SITES = ("jupiter", "leonardo", "lumi")
 LIGHTHOUSE_SITES = ("cloud", "cloud", "cloud")

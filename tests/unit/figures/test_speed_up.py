@@ -15,12 +15,12 @@ from benchmarks.speed_up.search import FLEET_SCHEDULE, SEARCHES, START
 from harness.releases import REPO
 from harness.settings import recipe_tables
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.parsing.toml_text import flatten
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
 from torchtitan_diloco.workflows.plan.timing import TCP_EFFICIENCY, predict
-from torchtitan_diloco.workflows.run.sweep.grid import flatten
 
 WORTH = {"ours": 1.9, "alone": 1.0}
 

@@ -3,7 +3,7 @@
 import re
 import tomllib
 from bisect import bisect_right
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import tomli
@@ -37,21 +37,20 @@ def too_deep(value: object, levels: int = MAX_DEPTH) -> bool:
 
 def written_values(toml: str) -> dict[str, Any]:
     """Return a file's values by dotted key. An array of tables is one value. Raises ValueError if it is not TOML."""
-    return by_dotted_key(tomllib.loads(toml))
+    return dict(flatten(tomllib.loads(toml)))
 
 
 def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     return sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key))
 
 
-def by_dotted_key(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Return the values of nested tables by dotted key."""
-    found: dict[str, Any] = {}
+def flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the values of nested TOML tables with their dotted keys."""
     for name, value in table.items():
-        found |= (
-            by_dotted_key(value, f"{prefix}{name}.") if isinstance(value, dict) else {prefix + name: value}
-        )
-    return found
+        if isinstance(value, dict):
+            yield from flatten(value, f"{prefix}{name}.")
+        else:
+            yield prefix + name, value
 
 
 def key_lines(text: str) -> dict[Path, int]:

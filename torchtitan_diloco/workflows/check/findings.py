@@ -104,16 +104,13 @@ class Subject:
     def __init__(
         self,
         resolved: Resolved,
+        purpose: "Purpose",
         island: int | None,
-        *,
-        site: Profile | None = None,
+        site: Profile | None,
         local_ranks: Mapping[int, int] | None = None,
-        may_import_torch: bool = False,
-        may_connect: bool = False,
     ) -> None:
         self.resolved = resolved
-        self.may_import_torch = may_import_torch
-        self.may_connect = may_connect
+        self.purpose = purpose
         self.config = config = resolved.config if island is None else for_island(resolved.config, island)
         self.is_one_island = (
             island is not None or not config.islands or resolved.origins["island.id"] == COMMAND_LINE
@@ -168,7 +165,7 @@ def stored_run(run: Subject) -> Iterator[str]:
     for view in run.views:
         own = replace(view, semi_sync=replace(view.semi_sync, num_islands=count)) if count else view
         at_site = run.is_one_island or os.path.exists(island_folder(view))
-        may_connect = run.may_connect and run.is_one_island
+        may_connect = run.purpose.may_connect and run.is_one_island
         yield from run_findings(run.resolved, own, at_site=at_site, may_connect=may_connect)
 
 
@@ -237,7 +234,7 @@ def software(run: Subject) -> Iterable[str]:
         # An island with its own environment may have another TorchTitan, and checks at startup.
         if not (view.slurm.python or view.slurm.image or view.island.id in elsewhere):
             require_supported(view)
-    if run.may_import_torch:
+    if run.purpose.may_import_torch:
         try:
             run.model.build()
         except UserError as error:
@@ -401,7 +398,7 @@ def hf_export(run: Subject) -> Iterator[str]:
     """Try the export for ``transformers``. That stops only a run that has yet to begin, at a site that may begin it."""
     view = run.views[0]
     is_wanted = view.job.require_hf_export and view.checkpoint.enable
-    if not (run.may_import_torch and is_wanted):
+    if not (run.purpose.may_import_torch and is_wanted):
         return
     may_begin = _may_begin(run)
     if not run.model.is_built:
@@ -425,7 +422,7 @@ def estimates(run: Subject) -> Iterator[str]:
     """Check the merge's cost, the islands' shares and the sources' epochs, at the speeds that `plan` assumes."""
     config = run.resolved.config
     file = run.resolved.path
-    if not (run.may_import_torch or approximate_shape(config)):
+    if not (run.purpose.may_import_torch or approximate_shape(config)):
         return
     shares = estimated_shares(config, file)
     yield from merging_warnings(config, parameter_count(config))
@@ -595,14 +592,7 @@ def check(
         local_ranks: The processes by island id, if the command starts the islands on this machine.
         limit_s: Return what has been found after this time, since a shared file system can be slow.
     """
-    subject = Subject(
-        resolved,
-        island,
-        site=site,
-        local_ranks=local_ranks,
-        may_import_torch=purpose.may_import_torch,
-        may_connect=purpose.may_connect,
-    )
+    subject = Subject(resolved, purpose, island, site, local_ranks)
     found: list[Finding] = []
 
     def collect() -> None:
@@ -630,7 +620,7 @@ def probe(
     resolved: Resolved, purpose: Purpose, *, island: int, site: Profile | None, until: float
 ) -> list[Row]:
     """Run the purpose's probes concurrently, before the monotonic deadline ``until``."""
-    subject = Subject(resolved, island, site=site)
+    subject = Subject(resolved, purpose, island, site)
     return look([each for probes in purpose.probes for each in probes(subject)], until)
 
 

@@ -97,14 +97,10 @@ class View:
             return
         self._shown = self._now()
         if self._live is not None:
-            self._draw()
+            self._live.update(self._picture(), refresh=True)
         else:
             for island in self._islands:
                 self.tell(self._line(island))
-
-    def _draw(self) -> None:
-        assert self._live is not None
-        self._live.update(self._picture(), refresh=True)
 
     def _line(self, island: Island) -> str:
         cells = self._cells(island)

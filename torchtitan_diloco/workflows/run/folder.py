@@ -1,7 +1,6 @@
 """The run folder: its lock, config.toml and run.json, and whether to resume, move aside or reject a previous run in it."""
 
 import hashlib
-import importlib.metadata
 import json
 import logging
 import os
@@ -30,7 +29,7 @@ from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.store.folder import ANY_STEP, RunPaths, island_name
 from torchtitan_diloco.util.files import lock_file, write_whole
-from torchtitan_diloco.util.versions import torchft_version
+from torchtitan_diloco.util.versions import installed, torchft_version
 
 logger = logging.getLogger(__name__)
 
@@ -288,7 +287,7 @@ def run_record(
         "versions": {
             "python": platform.python_version(),
             "torchtitan_diloco": __version__,  # an editable installation's metadata may be out of date
-            **{package: _version(package) for package in ("torch", "torchtitan")},
+            **{package: installed(package) or None for package in ("torch", "torchtitan")},
             "torchft": torchft_version(),
         },
         "digests": {
@@ -302,13 +301,6 @@ def run_record(
 
 def _utc(t: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(t))
-
-
-def _version(package: str) -> str | None:
-    try:
-        return importlib.metadata.version(package)
-    except importlib.metadata.PackageNotFoundError:
-        return None
 
 
 class Plan(Enum):

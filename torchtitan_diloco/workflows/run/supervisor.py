@@ -390,28 +390,21 @@ class Supervisor:
         return delay
 
     def _failed(self, island: Island, code: int) -> None:
-        assert island.child is not None
         if self._now() < island.held_until:  # killed on purpose
             island.phase = Phase.RESTARTING
             return
         island.failures += 1
         island.reason = f"ended with {_ending(code)}"
-        tail = _cause(island)
         # A failed periodic save is not fatal, so either the final save or startup failed.
         if island.figures.disk_full:
             island.phase = Phase.FAILED
-            self._notify(
-                f"island {island.number} {island.reason}, which a restart would not fix: not restarted; {tail}"
-            )
-            return
-        if island.failures > self._max_restarts:
+            verdict = ", which a restart would not fix: not restarted"
+        elif island.failures > self._max_restarts:
             island.phase = Phase.FAILED
-            self._notify(
-                f"island {island.number} {island.reason}, {island.failures} times without progress: not restarted; {tail}"
-            )
-            return
-        delay = self._restart_later(island, island.failures)
-        self._notify(f"island {island.number} {island.reason}; starting it again in {delay:.0f} s; {tail}")
+            verdict = f", {island.failures} times without progress: not restarted"
+        else:
+            verdict = f"; starting it again in {self._restart_later(island, island.failures):.0f} s"
+        self._notify(f"island {island.number} {island.reason}{verdict}; {_cause(island)}")
 
     def _start(self, island: Island) -> None:
         stamp = time.strftime("%Y%m%dT%H%M%S", time.gmtime(self._now()))

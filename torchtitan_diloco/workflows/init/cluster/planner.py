@@ -30,12 +30,12 @@ class Planner:
     def __init__(self, inputs: Inputs, folder: Path) -> None:
         self._links = [parse_link(text) for text in inputs.wan]
         self.step_s = inputs.step_s
-        self._file = folder / "draft.toml"
+        self.file = folder / "draft.toml"
         if not all(1e-6 <= seconds <= 1e6 for seconds in inputs.step_s):
             raise UserError("--step-s: give a value from 1e-06 to 1e+06")
 
     def config(self, draft: Draft) -> RunConfig:
-        return draft.load(self._file).config
+        return draft.load(self.file).config
 
     def scenario(self, draft: Draft) -> Scenario:
         return build_scenario(self.config(draft), self._links, near=draft.output, step_s=self.step_s)
@@ -43,23 +43,13 @@ class Planner:
     def recommendation(self, draft: Draft) -> Recommendation:
         """Return the advice for the draft's transport, with room to spare on the links."""
         scenario = self.scenario(draft)
-        validator = Validator(self._file, [], scenario.config, near=draft.output)
+        validator = Validator(self.file, [], scenario.config, near=draft.output)
         slower = (
             replace(each, link=Link(SYNC_SHARE * each.link.rate, each.link.delay_s))
             for each in scenario.islands
         )
         cautious = replace(scenario, islands=tuple(slower), implied=validator.implied)
         return recommend(cautious, lambda flags: "--transport.kind" not in flags and validator.accepts(flags))
-
-    def warnings(self, draft: Draft) -> list[str]:
-        """Return what the run lacks at its sites: memory, disk space, bandwidth or a queue."""
-        scenario = self.scenario(draft)
-        plan = estimate(scenario)
-        return [
-            *shortages(scenario, predict(scenario)),
-            *quota_warnings(scenario, plan, storage(scenario, plan), draft.load(self._file).written_paths),
-            *(why for island in scenario.islands for why, _ in island.job.refusals()),
-        ]
 
 
 def prediction_remarks(draft: Draft, planner: Planner) -> Iterator[str]:
@@ -83,7 +73,12 @@ def prediction_remarks(draft: Draft, planner: Planner) -> Iterator[str]:
             "in the profile. Steps may take longer, so give `plan` the --step-s of a short job."
         )
     remedy = "sites without a spool" if draft.get("hub.mirrors") else "fewer nodes"
-    for warning in (*_interval_warnings(sync.sync_every, plan.steps, remedy), *planner.warnings(draft)):
+    for warning in (
+        *_interval_warnings(sync.sync_every, plan.steps, remedy),
+        *shortages(scenario, predict(scenario)),
+        *quota_warnings(scenario, plan, storage(scenario, plan), draft.load(planner.file).written_paths),
+        *(why for job in jobs for why, _ in job.refusals()),
+    ):
         yield f"warning: {warning}"
 
 

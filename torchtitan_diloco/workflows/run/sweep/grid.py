@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path
@@ -11,7 +11,7 @@ from typing import Any
 import tomli
 
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
-from torchtitan_diloco.config.parsing.toml_text import MAX_FILE_BYTES, too_deep
+from torchtitan_diloco.config.parsing.toml_text import MAX_FILE_BYTES, flatten, too_deep
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text, unknown_key
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.validation.errors import Problems
@@ -180,15 +180,6 @@ def _read_toml(path: Path) -> dict[str, Any]:
         raise UserError(f"--arms: {path} is too large or too deeply nested for a file of settings")
     problems.raise_if_any()
     return document
-
-
-def flatten(table: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield the values of nested TOML tables with their dotted keys."""
-    for name, value in table.items():
-        if isinstance(value, dict):
-            yield from flatten(value, f"{prefix}{name}.")
-        else:
-            yield prefix + name, value
 
 
 def _text(value: Any) -> str:
