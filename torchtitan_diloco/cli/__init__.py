@@ -1,4 +1,7 @@
-"""Command line ``torchtitan-diloco COMMAND ...``; each command is a module here with ``main(argv) -> int``."""
+"""Command line ``torchtitan-diloco COMMAND ...``; each command is a module here.
+
+Its ``main(argv)`` returns the exit code, and raises UserError for wrong usage or configuration.
+"""
 
 import importlib
 import sys

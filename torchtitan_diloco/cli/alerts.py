@@ -38,7 +38,6 @@ PARSER = Parser[AlertsOptions]("alerts test", AlertsOptions, with_settings=Alert
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError."""
     if not argv or argv[0] not in ("test", "-h", "--help"):
         raise UserError("alerts: the only subcommand is `test`; run `torchtitan-diloco alerts test FILE`")
     options, overrides = PARSER.parse(argv[1:] if argv[0] == "test" else argv)

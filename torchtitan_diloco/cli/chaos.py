@@ -61,7 +61,6 @@ PARSER = Parser[ChaosOptions]("chaos", ChaosOptions, with_settings=ChaosOptions)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     if argv[:1] == ["wire"]:
         return proxy.main(argv[1:])
     options, overrides = PARSER.parse(argv)

@@ -129,7 +129,6 @@ class Prepare:
     """
 
     def run(self, overrides: Sequence[str] = ()) -> None:
-        """Prepares and shows a summary."""
         given = [each.name for each in fields(self) if getattr(self, each.name) != each.default]
         if self.file:
             if extra := [name for name in given if name not in (*_OF_A_FILE, "jobs", "max_bad_rows")]:
@@ -252,7 +251,6 @@ class Divide:
     """The folder to create, which is then the path of the source."""
 
     def run(self) -> None:
-        """Divides and shows a summary."""
         if bool(self.input) == bool(self.list):
             raise UserError("--input, --list: give exactly one of them")
         division = divide_listed(self.list, self.output) if self.list else divide(self.input, self.output)
@@ -294,7 +292,6 @@ class Push:
     """Copy only this share of each PATH, such as 0-40. Each must be a divided corpus."""
 
     def run(self) -> None:
-        """Raises UserError when the cluster cannot be reached, or refuses."""
         place = Place.at(load_site(self.site), self.to, self.host)
         for path, files in [
             (path, Files.of(path, self.share and _checked_share(self.share))) for path in self.paths
@@ -354,7 +351,6 @@ class Verify:
     """The share of a divided corpus to verify, such as 0-40."""
 
     def run(self) -> None:
-        """Raises UserError when something is missing or changed."""
         if self.share or is_divided(self.path):
             _checked_share(self.share)
         if self.share and not self.site:
@@ -471,7 +467,6 @@ class Audit:
     """Print the result as JSON."""
 
     def run(self) -> int:
-        """The exit code."""
         folders = [folder for given in self.runs for folder in run_folders(given)]
         run = read_folders(*folders)
         report, accounts = audit_run(folders, events=run), accounts_of(run)
@@ -495,7 +490,6 @@ PARSER = Parser[Any]("data", Command, with_settings=Prepare)
 
 
 def main(argv: list[str]) -> int:
-    """Runs ``data`` with the arguments after it; returns the exit code. Raises UserError."""
     command, overrides = PARSER.parse(argv)
     with interruptible():
         code = command.run(overrides) if overrides else command.run()

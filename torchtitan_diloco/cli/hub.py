@@ -193,7 +193,6 @@ PARSER = Parser[Init | Serve | Evict | Add | Revoke | Renew]("hub", Command, wit
 
 
 def main(argv: list[str]) -> int:
-    """Run the command and return the exit code. Raises UserError, or Resumable if a serving hub loses a worker."""
     command, overrides = PARSER.parse(argv)
     if isinstance(command, Serve):
         return command.run(overrides)

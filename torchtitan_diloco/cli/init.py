@@ -107,11 +107,6 @@ def recipes() -> dict[str, str]:
 
 
 def main(argv: list[str]) -> int:
-    """Run the command and return 0.
-
-    Raises:
-        UserError: The recipe is unknown, or the output file exists or cannot be written.
-    """
     options, _ = PARSER.parse(argv)
     if options.list:
         if options != InitOptions(list=True):

@@ -122,7 +122,6 @@ PARSER = Parser[LighthouseOptions]("lighthouse", LighthouseOptions, with_setting
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code."""
     with _stop_signals_blocked():  # the function of job.base may start threads
         options, config, overrides = resolve(argv)
     if options.file or options.restart:

@@ -86,7 +86,6 @@ PARSER = Parser[PreflightOptions]("preflight", PreflightOptions, with_settings=P
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     options, overrides = PARSER.parse(argv)
     if not 0 <= options.wait < 86400:
         raise UserError(f"--wait {options.wait:g}: give a number of seconds, at least 0 and less than a day")

@@ -210,7 +210,6 @@ def _link(name: str) -> str:
 
 
 def page() -> str:
-    """The whole page, in Markdown."""
     overview = ((title, ", ".join(map(_link, commands))) for title, commands in GROUPS.items())
     parts = [_INTRODUCTION, markdown_table("Purpose", "Commands", rows=overview)]
     all_entries: list[Entry] = []

@@ -60,7 +60,6 @@ PARSER = Parser[Report]("report", Report)
 
 
 def main(argv: list[str]) -> int:
-    """Returns 0. Raises UserError."""
     options, _ = PARSER.parse(argv)
     if not options.runs:
         raise UserError("report: give at least one run folder, <job.dump_folder>/<job.name>")

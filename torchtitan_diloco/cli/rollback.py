@@ -42,7 +42,6 @@ PARSER = Parser[RollbackOptions]("rollback", RollbackOptions)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError."""
     options, _ = PARSER.parse(argv)
     if options.list == (options.to is not None) or (options.list and options.skip_data):
         raise UserError("rollback: give either --list, or --step STEP with or without --skip-data")

@@ -134,7 +134,6 @@ def require_replayable(config: RunConfig, islands: list[int]) -> None:
 
 
 def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
-    """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     options, overrides = PARSER.parse(argv)
     if options.max_restarts < 0:
         raise UserError(f"--max-restarts {options.max_restarts}: give 0 or more")

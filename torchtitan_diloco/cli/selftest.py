@@ -78,7 +78,6 @@ PARSER = Parser[Selftest]("selftest", Selftest, with_settings=Selftest)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError."""
     options, overrides = PARSER.parse(argv)
     if options.site and options.only == ON_ONE_NODE:
         options.only = f"{FABRIC},{ON_ONE_NODE}"

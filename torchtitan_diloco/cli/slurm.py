@@ -115,7 +115,6 @@ PARSER = Parser[Any]("slurm", Command, with_settings=Submit)
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError for wrong usage or configuration, or if Slurm fails."""
     command, overrides = PARSER.parse(argv)
     if isinstance(command, Submit):
         return submit(command, overrides)

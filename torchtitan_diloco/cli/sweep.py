@@ -82,7 +82,6 @@ class Sweep:
 
 
 def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
-    """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     edges = edges or Dependencies()
     options, overrides = parse(argv)
     with edges.stop.interrupting():

@@ -75,7 +75,6 @@ PARSER = arguments.Parser[ValidateOptions]("validate", ValidateOptions, Validate
 
 
 def main(argv: list[str]) -> int:
-    """Returns 0; raises UserError with every problem of every file."""
     first = next((word for word in argv if word != "--all"), "--")
     if first.startswith("--") and "--help" not in argv:
         raise UserError(f"validate: a configuration file is missing; {USAGE}")

@@ -181,7 +181,6 @@ method is "sync", as it was too.
 
 
 def page() -> str:
-    """The whole page, in Markdown."""
     parts = [
         _introduction(),
         _defaults(),

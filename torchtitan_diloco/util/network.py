@@ -41,7 +41,6 @@ def port_of(url: SplitResult) -> int:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether the host is a loopback address."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
@@ -270,7 +269,6 @@ def write_port(path: Path, port: int | str) -> None:
 
 
 def connection_failure(error: BaseException) -> str:
-    """Describe a connection failure."""
     if isinstance(error, TimeoutError):
         return "no answer: packets are dropped in transit"
     if isinstance(error, ConnectionRefusedError):

@@ -51,7 +51,6 @@ hub and submits the jobs. Otherwise:
 
 
 def page(profile: Profile) -> str:
-    """Render a site's page as Markdown."""
     site = profile.site
     sections = {
         "Install": _install(site),
@@ -111,7 +110,6 @@ def _storage(folder: Folder) -> str:
 
 
 def index(profiles: Sequence[Profile]) -> str:
-    """Render the list of sites as Markdown."""
     lines = [
         "# Clusters with a profile",
         "",
@@ -130,7 +128,6 @@ def index(profiles: Sequence[Profile]) -> str:
 
 
 def pages() -> dict[str, str]:
-    """Return the index and the pages of all bundled profiles, keyed by file name."""
     profiles = [load_site(file.stem) for file in sorted(SHIPPED.glob("*.toml"))]
     return {"README.md": index(profiles), **{f"{profile.name}.md": page(profile) for profile in profiles}}
 

@@ -211,7 +211,6 @@ def folders(near: Path | None = None) -> list[Path]:
 
 
 def site_names(near: Path | None = None) -> list[str]:
-    """Return the names of all sites with a profile."""
     return sorted({path.stem for folder in folders(near) for path in folder.glob("*.toml")})
 
 

@@ -40,7 +40,6 @@ class Launch:
 
 
 def trainer_arguments(launch: Launch) -> list[str]:
-    """Return the trainer's command-line arguments."""
     own = ["--job.config_file", str(launch.config_file), "--island.id", str(launch.island)]
     return [*own, *launch.meeting]
 

@@ -92,7 +92,6 @@ def join_timeout_s(config: RunConfig) -> float:
 
 
 def require_torchft() -> None:
-    """Raise UserError where TorchFT is not installed."""
     if importlib.util.find_spec("torchft") is None:
         raise UserError(
             "lighthouse: torchft is not installed (it has no aarch64 wheel, and none for Python 3.14 or newer); use "
