@@ -69,7 +69,7 @@ def test_an_interface_without_an_address_is_refused(monkeypatch: pytest.MonkeyPa
         advertised("ib0", HERE)
 
 
-def test_the_interface_towards_a_host_is_the_one_that_holds_the_address_it_is_reached_from() -> None:
+def test_the_interface_to_the_first_node_is_the_one_that_holds_the_address_it_is_reached_from() -> None:
     assert interface_between_nodes("127.0.0.1") == "lo"
     assert interface_between_nodes("no-such-host.invalid") == ""
 

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.feature_flags import EXAMPLES
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.cli.init import recipes
 from torchtitan_diloco.config import defaults, support
@@ -221,7 +222,7 @@ def test_every_recipe_loads_without_a_warning(name):
 def test_no_valid_combination_gains_an_error_or_a_warning(method, text):
     checked = 0
     for route in support.ROUTES:
-        for example in ("", *(feature.example for feature in support.FEATURES)):
+        for example in ("", *EXAMPLES.values()):
             flags = f"--semi_sync.method {method} --transport.kind {route.kind} {route.flags} {example}"
             try:
                 before = load(f"{flags} --job.edition 1", text)

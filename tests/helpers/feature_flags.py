@@ -1,0 +1,30 @@
+"""Examples of the features in docs/reference/support.md."""
+
+EXAMPLES = {
+    "Fragments": "--semi_sync.fragments 2",
+    "Overlap": "--semi_sync.overlap 1",
+    "Token budget": "--training.tokens 1e6",
+    "The key `semi_sync.apply`": "--semi_sync.apply rebase",
+    "Quantized deltas": "--semi_sync.codec.wire int8",
+    "The guard on deltas": "--semi_sync.guard.threshold 8",
+    "Skipping bad steps": "--semi_sync.guard.skip_bad_steps true",
+    "Averaged buffers": "--island.buffers average",
+    "Top-k deltas": "--semi_sync.codec.wire topk",
+    "SparseLoCo": "--semi_sync.codec.wire topk_2bit --semi_sync.codec.error_feedback true --semi_sync.codec.result exact",
+    "Error feedback": "--semi_sync.codec.wire int8 --semi_sync.codec.error_feedback true",
+    "RDA, Iso-C, TIES and DARE": "--semi_sync.merge.method rda",
+    "Fisher merging": "--semi_sync.merge.method fisher",
+    "Moment averaging": "--semi_sync.optimizer_state.exp_avg 3",
+    "The adaptive outer step": "--semi_sync.outer.adaptive true",
+    "Outer AdamW": "--semi_sync.outer.name adamw",
+    "Consensus of the deltas": "--semi_sync.merge.consensus true",
+    "Several gateways": "--island.gateways per_node",
+    "Keeping pace with the fastest island": "--semi_sync.keep_pace true",
+    "A sync interval per island": "--island.own_sync_every 50",
+    "Different data per island": "--data.shared false",
+    "Elastic data": '--data.assignment elastic --data.sources [{"path":"corpus","prepare_from":"bundled:kjv"}]',
+    "Learning-rate warm-up after a join": "--island.rewarm_steps 10",
+    "NCCL between islands": "--transport.all_reduce nccl",
+    "`amend`": "--semi_sync.sync_every 50",
+}
+"""The flags that enable each feature, by its label without the link."""
