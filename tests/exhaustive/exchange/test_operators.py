@@ -68,6 +68,7 @@ DEFAULT_REGRESSIONS = (
     3231,  # an island stops when only one fragment has merged its steps of an outage
     3410,  # a job that has missed a raise of the budget ends after the others have spent the raised one
     3492,  # the budget is spent while the slots are an interval behind the steps
+    3859,  # a frozen island commits the first slot after the others have saved later ones
 )
 
 

@@ -166,14 +166,17 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
         self.has_unmarked_end = False
         commit = OuterState.commit
 
-        def observe(state, *arguments):
-            if not state.turn:
-                self._require_no_other_model(state)
-                if not state.generation:  # every site has lost its model, and the run begins again
-                    self.undos = []
-                    for site in self.sites:
-                        site.took_part &= site.has_model and site not in self.outdated
-            return commit(state, *arguments)
+        def observe(state, slot, index, *arguments):
+            if state.turn:
+                return commit(state, slot, index, *arguments)
+            assert state.states[0].anchor[-1] == self.beginning, "the run begins from the wrong weights"
+            first = commit(state, slot, index, *arguments)
+            self._require_no_other_model(state.generation, index, first.lineage)
+            if not state.generation:  # every site has lost its model, and the run begins again
+                self.undos = []
+                for site in self.sites:
+                    site.took_part &= site.has_model and site not in self.outdated
+            return first
 
         stack.enter_context(mock.patch.object(OuterState, "commit", observe))
         self.clock.strftime, self.clock.gmtime = (
@@ -740,14 +743,20 @@ class OperatedCampaign(Operator, Undoing, PacedCampaign):
 
     # ---- requirements ----------------------------------------------------------------------------------------------
 
-    def _require_no_other_model(self, state):
-        assert state.states[0].anchor[-1] == self.beginning, "the run begins from the wrong weights"
+    def _require_no_other_model(self, generation, index, lineage):
+        """Require that every saved model descends from this first merge, which a slow peer may commit much later."""
         saved = [site for site in self.sites if site.has_model and site not in self.outdated]
         # A rollback to a checkpoint from before the first slot discards their models.
-        saved = [site for site in saved if generation_of(site.saved_state) >= state.generation]
-        # A checkpoint may hold the slot that a peer commits only now.
-        holders = [site.island.id for site in saved if turn_of(site.saved_state) > self.config.fragments]
+        saved = [site for site in saved if generation_of(site.saved_state) >= generation]
+        holders = [site.island.id for site in saved if lineage not in self._ancestors(site, index)]
         assert not holders, f"a second model begins, although {holders} hold the run's"
+
+    def _ancestors(self, site, index):
+        """Return the lineages of a fragment's versions in the history that the site has saved."""
+        lineages = [site.saved_state["fragments"][index]["lineage"]]
+        while (index, lineages[-1]) in self.commits:
+            lineages.append(self.commits[index, lineages[-1]][0])
+        return lineages
 
     def require_one_history(self):
         sites = [site for site in self.sites if site not in self.outdated]
