@@ -75,6 +75,7 @@ OURS = (
     "debug.inject_faults",
     "debug.structured_logs_mb",
     "milestones.",
+    "stages",
     "training.tokens",
     "training.cooldown_tokens",
     "training.chat_encoding",

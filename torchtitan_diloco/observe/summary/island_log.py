@@ -41,6 +41,7 @@ _SOURCES = (
     "outer/history/amendments.py",
     "store/events.py",
     "store/migrations/records.py",
+    "store/scores.py",
     "util/durations.py",
 )
 """The code that builds summaries, as patterns within the package."""

@@ -122,7 +122,7 @@ class CorpusDataLoader(BaseDataLoader):
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
-        weights = weights_of(self.tables, list(self._sizes.values()))
+        weights = weights_of(self.tables, [self._sizes[table.path] for table in self.tables])
         weighted = zip(self.tables, self.samples, weights, strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(self.tables, self.sources)
