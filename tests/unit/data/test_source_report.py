@@ -209,6 +209,9 @@ def test_suspect_files_stop_a_new_run_and_only_warn_one_that_has_begun(run_file,
     assert list(open_sources(config)) == ["web"]
 
 
-def test_a_source_of_weight_0_is_needed_until_a_checkpoint_records_it(run_file, capsys):
+def test_a_source_of_weight_0_may_come_later_only_with_elastic_data(run_file, capsys):
     write_folder(Path("web"))
-    assert "gone does not exist, and is needed" in validated(capsys, run_file({"web": 1, "gone": 0}))
+    sources = {"web": 1, "gone": 0}
+    assert "bring it here before the run gives it weight" in validated(capsys, run_file(sources))
+    with_shards = run_file(sources, 'data.assignment = "shards"')
+    assert "gone does not exist, and is needed" in validated(capsys, with_shards)
