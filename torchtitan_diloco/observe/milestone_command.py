@@ -340,7 +340,7 @@ class MilestoneCommand:
                     self._report()  # also a failure of the previous job, whose alert has ended with that job
                     if not (waiting := self._publisher.waiting(self._progress)):
                         if self._config.export:  # a rollback need not leave a new milestone
-                            prune_exports(self._folder, self._publisher.usable())
+                            self._prune_exports()
                         return
                     self._handle(waiting[0])
                     continue
@@ -426,6 +426,14 @@ class MilestoneCommand:
         except OSError as error:
             return CommandResult(f"the export cannot be written ({error.strerror})")
         return CommandResult("")
+
+    def _prune_exports(self) -> None:
+        """Prune while no milestone waits. If the newest lacks its export, those of pruned milestones stand in for it."""
+        usable = self._publisher.usable()
+        only = None
+        if usable and not is_exported(newest := usable[-1]):
+            only = [*self._progress.discarded_steps(newest.step, newest.outer), newest.step]
+        prune_exports(self._folder, usable, only)
 
     def _start(
         self, name: str, command: Sequence[str], own: dict[str, str], step: int, is_kept: Callable[[], bool]

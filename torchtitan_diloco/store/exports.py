@@ -1,7 +1,7 @@
 """The exports that ``milestones.export`` keeps of a folder's milestones, with a link to the latest.
 
-An export lasts as long as its milestone is part of the run's history. So ``milestones.keep`` bounds the disk space, and
-rollbacks and overtakings need no record of their own. Use this module only under the lock of the milestone command.
+An export lasts as long as its milestone is part of the run's history, or after pruning until the next export succeeds. So
+``milestones.keep`` bounds the disk space. Use this module only under the lock of the milestone command.
 """
 
 import shutil

@@ -303,6 +303,18 @@ def test_a_failed_export_raises_the_alert_and_skips_the_command(folder, exports)
     assert folder.steps() == ["1", "2"] and not command_failure_in(folder.path)
 
 
+def test_failed_exports_leave_the_latest_in_place_until_a_rollback_discards_it(folder, exports):
+    publish(folder, 1, 2)
+    (folder.home / "full").touch()
+    for step in range(3, 7):
+        publish(folder, step)
+    assert not (folder.path / "step-2").exists()
+    assert contents(exports)[1] == "step-2"
+    set_aside_after(folder.path, 0)
+    publish(folder, 1)
+    assert not any(exports.iterdir())
+
+
 def test_a_repeated_command_does_not_repeat_the_export(folder, exports):
     publish(folder, 1, script="false")
     publish(folder, script=NOTE, by_hand=True)
