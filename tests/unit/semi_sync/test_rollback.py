@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from harness.sites import virtual_network
-from tests.helpers.counting_sites import TOKENS, Fleet
+from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.outer.history.rollback import rollbacks_of, rolled_back
@@ -247,6 +247,24 @@ def test_an_amendment_of_the_discarded_history_is_not_adopted_again(run):
     run.fleet.run()
     run.check()
     assert run.events(1, "amend") and not run.state.amendments and not asked(run.folder / "island-0")
+
+
+def test_the_first_step_after_a_rollback_has_the_earlier_mixture(run, monkeypatch):
+    learner = type(run.sites[0].learner)
+    weights = {}  # by loader
+    amended = {False: set(), True: set()}  # by whether the island has followed the rollback
+
+    def train(this, step, train=learner.train):
+        method = run.sites[this.island].method
+        amended[bool(method.rollbacks)].add(bool(weights.get(method.setup.feed)))
+        return train(this, step)
+
+    monkeypatch.setattr(Counting, "weigh", lambda feed, given: weights.update({feed: given}), raising=False)
+    monkeypatch.setattr(learner, "train", train)
+    run.clock.at(35, partial(ask, run.folder / "island-0", "1", {"data.sources.weight": [2.0]}))
+    run.clock.at(70, partial(run.at_hub, 24))
+    run.fleet.run()
+    assert amended == {False: {False, True}, True: {False}}
 
 
 @pytest.mark.slow

@@ -198,7 +198,9 @@ class Decoupled(OuterLoop):
         loop.gateway = None
         self._in_flight = {}
         loop.hub_keeps_deltas = False
-        return self.run_entry.rejoin(step, reason)
+        step = self.run_entry.rejoin(step, reason)
+        loop.follow_weights(step)
+        return step
 
     def _send(self, index: int, step: int, chosen: tuple[str, ...] = ()) -> None:
         """Copy a fragment to the host, and hand its unsent progress and the ``chosen`` moments to the gateway."""
