@@ -17,6 +17,8 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
+from torchtitan_diloco.outer.history.amendments import WEIGHTS
+from torchtitan_diloco.store.amendment_requests import ask
 from torchtitan_diloco.store.events import MISSING_SOURCE
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
@@ -132,6 +134,16 @@ def test_the_user_can_go_on_without_a_source_that_never_arrives(capsys):
     said(capsys, "amend", "--weights=1,0", "--no-wait")
     assert train() == ("done", 10) and consumed() == {"web": 20}
     assert "lacks" not in said(capsys, "status")
+
+
+def test_the_user_can_go_on_without_the_only_source_of_a_stage():
+    bring_math()
+    write(8, with_stage(2))
+    train()
+    shutil.rmtree("math")
+    write(12, with_stage(2))
+    ask(ISLAND, "1", {WEIGHTS: [1.0, 0.0]})
+    assert train() == ("done", 12) and consumed() == {"web": 16, "math": 8}
 
 
 def test_a_rollback_to_before_the_addition_needs_neither_the_table_nor_the_files(capsys):

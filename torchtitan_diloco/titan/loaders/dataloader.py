@@ -155,10 +155,13 @@ class CorpusDataLoader(BaseDataLoader):
 
     def weigh(self, weights: Mapping[str, float]) -> None:
         """Use these mixture weights from the next batch on. Omitted sources use their configured weight."""
-        self.walk.weigh(weights)
         # The island reads on without a source only if the user has asked for that. See ``semi_sync.data.missing``.
         unreadable = {source.name: 0.0 for source in self.listed() if not source.has_files}
-        self.leases.weigh({**weights, **unreadable})
+        readable = {**weights, **unreadable}
+        if unreadable and not any(readable.get(source.name, source.weight) for source in self.sources):
+            readable = unreadable  # a walk without any weight would read all sources
+        self.walk.weigh(readable)
+        self.leases.weigh(readable)
         self._amended = weights
         self._is_reported = False
 
