@@ -146,6 +146,16 @@ def test_the_user_can_go_on_without_the_only_source_of_a_stage():
     assert train() == ("done", 12) and consumed() == {"web": 16, "math": 8}
 
 
+def test_validate_warns_of_a_purged_source_that_a_stage_needs_with_fixed_shards(capsys):
+    bring_math()
+    write(4, with_stage(3))
+    FILE.write_text(FILE.read_text().replace('"elastic"', '"shards"'))
+    train()
+    assert "math is missing" not in said(capsys, "validate")
+    shutil.rmtree("math")
+    assert "math is missing" in said(capsys, "validate")
+
+
 def test_a_rollback_to_before_the_addition_needs_neither_the_table_nor_the_files(capsys):
     write(4)
     train()

@@ -55,7 +55,7 @@ from torchtitan_diloco.data.reading.samples import (
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.site.facts import described_corpora
-from torchtitan_diloco.data.tokens.listing import is_token_source
+from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.resume_rules import (
     LoopLayout,
@@ -382,7 +382,7 @@ def _amended(
 
 
 def _listed(config: RunConfig, corpora: Identities) -> list[ListedSource]:
-    """Describe the file's sources that are among the ``corpora``. Other checks judge whether their files are here."""
+    """Describe the file's sources that are among the ``corpora``. Another check looks for an optional one's files."""
     paths = config.data.paths
     return [
         ListedSource(
@@ -390,6 +390,7 @@ def _listed(config: RunConfig, corpora: Identities) -> list[ListedSource]:
             stage_name=stage_name,
             name=run_name(corpora[path], config.data.held_out, held_out_placement(config)),
             sequences=corpora[path]["sequences"],
+            has_files=is_optional(corpora, path) or is_present(path),
             is_optional=is_optional(corpora, path),
         )
         for path, stage_name in zip(paths, stage_names(paths), strict=True)
