@@ -209,3 +209,11 @@ def test_all_ranks_stop_together_and_none_trains_without_a_source_that_the_other
     assert job(tmp_path, tmp_path) == ["", ""] and consumed() == {"web": 24}
     bring_math()
     assert all("different files" in error for error in job(tmp_path, tmp_path / "node"))
+
+
+def test_validate_judges_the_ends_of_the_documents_that_only_a_stage_reads(capsys):
+    write_tokens(Path("math/0"), documents_of(5, 200, end=None))
+    write(12, MATH)
+    assert "math do not end with" not in said(capsys, "validate")
+    write(12, with_stage(4))
+    assert "math do not end with" in said(capsys, "validate")

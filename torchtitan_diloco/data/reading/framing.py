@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.stages import plan_of, stage_names
 from torchtitan_diloco.data.corpus import Corpus, Samples, Sequences
 from torchtitan_diloco.data.divided.index import typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
@@ -122,7 +123,9 @@ def framing_warnings(config: RunConfig) -> Iterator[Finding]:
     sources = config.data.sources
     if len(sources) < 2 and not any(map(reads_token_files, sources)):
         return
-    found = {number: each for number, each in framings(config).items() if sources[number].weight}
+    staged = {name for stage in plan_of(config) for name in stage["weights"]}
+    names = stage_names(config.data.paths)
+    found = {i: each for i, each in framings(config).items() if sources[i].weight or names[i] in staged}
     for number, framing in found.items():
         vocabulary = vocabulary_of(config.model.hf_assets_path)
         start = f"data.sources[{number}].path: the documents of {sources[number].path}"
