@@ -37,14 +37,17 @@ class BranchSettings:
     Attributes:
         lr: ``optimizer.lr``; None if the trainer was not configured from a TOML file.
         sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources, and
-            as ``setting`` the value of its key ``weight``, which need not be a number.
+            as ``setting`` the value of its key ``weight``, which need not be a number. One that the site has never
+            had goes by its name in stages.
         stages: Those in its file.
+        is_shared: ``data.shared``.
     """
 
     semi_sync: SemiSyncConfig
     lr: float | None
     sources: Mapping[str, Mapping[str, Any]]
     stages: Plan = field(default_factory=list)
+    is_shared: bool = True
 
 
 @dataclass(slots=True)
@@ -87,7 +90,7 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
 def _apply_stages(found: Inheritance, stages: Plan, own: BranchSettings) -> None:
     """Begin with the settings of stages that the branch would otherwise pass, as one at the end of the run's budget."""
     names = stage_names([source["path"] for source in own.sources.values()])
-    run_names = {name: in_run or name for name, in_run in zip(names, own.sources, strict=True)}
+    run_names = dict(zip(names, own.sources, strict=True))
     configured = {**NOT_CONFIGURED, SYNC_EVERY: own.semi_sync.sync_every}
     for stage in stages:
         found.in_file.append(f"the settings of the stage {describe_stage(stage)}")
@@ -143,7 +146,7 @@ def _inherit_weights(
     former = _former_names(amended, point, own.sources)
     recorded = point.settings().get("data", {})
     if not former:
-        if not recorded.get("shared", True):  # the amendment may be for another island's sources
+        if not (recorded.get("shared", True) or own.is_shared):  # it may be for another island's sources
             if own.semi_sync.traits.shared_anchor:
                 found.changes[WEIGHTS] = [{}, dict(amended)]
         elif own.sources:
@@ -203,7 +206,10 @@ def _former_names(
         tables = data.get("sources", [])
         is_aligned = data.get("shared") and len(tables) == len(amended)
         stored = dict(zip(amended, tables, strict=True)) if is_aligned else {}
-    return former_names({name: stored.get(name, {}) for name in amended}, own)
+    absent = {
+        name: before for name, before in point.added_names().items() if name in own and before in amended
+    }
+    return former_names({name: stored.get(name, {}) for name in amended}, own) | absent
 
 
 def with_cooldown(config: RunConfig) -> RunConfig:

@@ -22,6 +22,7 @@ from torchtitan_diloco.outer.history.amendments import (
 )
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect
 from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
+from torchtitan_diloco.outer.history.sources import run_names
 from torchtitan_diloco.outer.history.stages import Plan, due_stages
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.spec import MANIFEST
@@ -152,6 +153,10 @@ class BranchPoint:
         if WEIGHTS in ends:
             ends[WEIGHTS] = ends[WEIGHTS][0], settings_in_effect({}, amendments)[WEIGHTS]
         return ends
+
+    def added_names(self) -> dict[str, str]:
+        """Map the names in stages of the sources that the run has gained to those in its amended weights."""
+        return run_names(self._amendments)
 
     def missed_stages(self, plan: Plan) -> Plan:
         """Return the stages of a branch's plan that lie before its first token, and that the run has not begun."""

@@ -152,6 +152,19 @@ def test_the_file_wins_where_it_differs_from_that_of_the_run(file, key, inherite
     assert [warning in each for each in warnings] == ([True] if warning else [])
 
 
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_the_weights_of_other_islands_sources_are_not_for_a_branch_with_shared_data(
+    is_shared, trunk, tmp_path
+):
+    """Its islands would stop, because they lack those sources."""
+    folder = Path(shutil.copytree(trunk / CHECKPOINT, tmp_path / "step-8"))
+    record = ModelRecord.read(folder, {}, "")
+    replace(record, settings={**record.settings, "data": {"shared": False}}).write(folder)
+    sources = {"psalms": {"path": "psalms", "weight": 1.0}}
+    own = BranchSettings(load_config(RECIPE).config.semi_sync, 1e-3, sources, is_shared=is_shared)
+    assert (WEIGHTS in inheritance(BranchPoint.read(folder), own).changes) is not is_shared
+
+
 @pytest.mark.parametrize(("start", "scale"), [(CHECKPOINT, 0.25), (MILESTONE, None)])
 def test_a_record_of_release_0_4_lacks_the_learning_rate(start, scale, trunk, tmp_path):
     folder = Path(shutil.copytree(trunk / start, tmp_path / "step-8"))

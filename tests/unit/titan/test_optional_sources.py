@@ -156,6 +156,20 @@ def test_validate_warns_of_a_purged_source_that_a_stage_needs_with_fixed_shards(
     assert "math is missing" in said(capsys, "validate")
 
 
+def test_a_branch_stops_for_a_source_of_the_inherited_stage_that_its_site_has_never_had():
+    bring_math()
+    stage = with_stage(2).replace("web = 0", "web = 1")
+    write(8, stage)
+    train()
+    shutil.move(ISLAND, "origin")
+    write(12, stage.replace('"math"', '"here/math"'))
+    start = 'initial_load_path = "origin/checkpoint/step-8", initial_load_model_only = false, keep_latest_k'
+    FILE.write_text(FILE.read_text().replace("keep_latest_k", start))
+    assert train() == (MISSING_SOURCE, 8)
+    shutil.copytree("math", "here/math")
+    assert train() == ("done", 12) and "here/math" in consumed()
+
+
 def test_a_rollback_to_before_the_addition_needs_neither_the_table_nor_the_files(capsys):
     write(4)
     train()

@@ -225,7 +225,9 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
         yield from branch_positions(point, order, not checkpoint.initial_load_model_only)[1]
     keeps_step = not (checkpoint.initial_load_model_only or "train_state" in checkpoint.exclude_from_loading)
     if keeps_step and checkpoint.initial_load_amendments:
-        own = BranchSettings(config.semi_sync, config.optimizer.lr, sources, plan_of(config))
+        own = BranchSettings(
+            config.semi_sync, config.optimizer.lr, sources, plan_of(config), config.data.shared
+        )
         inherited = inheritance(point, own)
         yield from inherited.warnings
         if inherited.in_file:
