@@ -5,7 +5,10 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml
+from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.stages import plan_of
+from torchtitan_diloco.outer.history.stages import Mixture
+from torchtitan_diloco.workflows.plan.shares import planned_mixtures
 
 RUN = """
 [training]
@@ -39,6 +42,12 @@ def test_stages_have_tokens_and_weights_by_the_names_of_the_sources(tmp_path: Pa
         {"at_tokens": 10**10, "weights": {"code": 0.5}, "lr_scale": 0.8, "sync_every": 40},
     ]
     assert load_config(written(tmp_path, to_toml(config))).config.stages == config.stages
+
+
+def test_the_plan_of_a_cooldown_begins_with_the_stage_that_its_run_has_reached(tmp_path: Path) -> None:
+    config = load_config(written(tmp_path, RUN)).config
+    config.training.cooldown_tokens = Count(2 * 10**9)
+    assert planned_mixtures(config)[0] == Mixture(9 * 10**9, 10**10, {"web": 0.75, "code": 0.25})
 
 
 @pytest.mark.parametrize(

@@ -135,7 +135,10 @@ def planned_mixtures(config: RunConfig) -> list[Mixture]:
     named = zip(
         stage_names(config.data.paths), weights if any(weights) else [1.0] * len(weights), strict=True
     )
-    return mixtures(plan_of(config), dict(named), begin, end)
+    plan = plan_of(config)
+    # A cooldown inherits the weights of the stage that its run has reached.
+    passed = [stage["weights"] for stage in plan if stage["at_tokens"] <= begin]
+    return mixtures(plan, passed[-1] if passed else dict(named), begin, end)
 
 
 def source_shares(config: RunConfig) -> list[float]:
