@@ -174,7 +174,7 @@ def test_two_sites_finish_three_stages(path, tmp_path, capsys):
     sites.command(0, "status", f"outputs/{RUN}")
     sites.command(0, "data", "audit", str(first.path), str(second.path))
     said = "".join(capsys.readouterr())
-    assert f"In stage 3, which began at {third['at_tokens']:,} tokens (code 30%, math 70%" in said
+    assert f"In stage 3, which was due at {third['at_tokens']:,} tokens (code 30%, math 70%" in said
 
     report = audit_run([first.path, second.path])
     assert report.problems == [] and {(row.epoch, row.repeated) for row in report.epochs} == {(0, 0)}

@@ -31,6 +31,7 @@ from torchtitan_diloco.net.hub_commands import (
     AMEND_CHOICES,
     AmendmentEntry,
     RemoteAmendments,
+    outlasts_the_end,
     require_amendable_method,
     run_is_done,
 )
@@ -184,7 +185,8 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
             f"{folder} holds no island of a run; run amend where an island trains, with the run's folder or TOML file, "
             "or give the hub's URL"
         )
-    if all(map(_has_finished, islands)):
+    is_done = all(map(_has_finished, islands))
+    if is_done and not outlasts_the_end(changes):
         raise UserError(f"{folder}: {run_is_done(changes)}")
     if STAGES in changes:
         _require_begun_stages(folder, changes[STAGES])
@@ -196,6 +198,9 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
     except OSError as error:
         raise unwritable(folder, error) from None
     _announce(changes)
+    if is_done:
+        print(f"the run is done; it adopts these stages when you start it with a higher {TOKENS}")
+        return 0
     return await_agreement(name, islands, tails) if options.wait else 0
 
 

@@ -150,6 +150,11 @@ def require_amendable_method(method: str, keys: Iterable[str], choices: str = AM
             raise UserError(f'{key} cannot be changed in this run: semi_sync.method = "{method}" {why}')
 
 
+def outlasts_the_end(changes: Mapping[str, Any]) -> bool:
+    """Return whether a finished run takes a request. Its stages must be in place before the run is lengthened."""
+    return changes.keys() - {SOURCES} == {STAGES}
+
+
 def run_is_done(changes: Mapping[str, Any]) -> str:
     how = f"; to continue it, raise {TOKENS} in its file and start it again" if TOKENS in changes else ""
     return f"the run is done, so there is nothing left to change{how}"

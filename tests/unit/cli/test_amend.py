@@ -199,6 +199,15 @@ def test_stages_come_from_the_named_file_and_do_not_keep_the_budget_up(run: Path
         main([str(run), "--stages"])
 
 
+def test_a_finished_run_keeps_stages_for_when_it_is_lengthened(run: Path, capsys) -> None:
+    for island in run.glob("island-*"):
+        state(island, "done")
+    Path("run.toml").write_text(FILE.format(method="diloco") + STAGE)
+    assert main(["run.toml", "--stages"]) == 0
+    assert "the run is done; it adopts these stages" in capsys.readouterr().out
+    assert [list(request) for request in asked(run / "island-0").values()] == [["stages"]]
+
+
 def test_a_site_refuses_to_change_a_stage_that_it_has_seen_begin(run: Path) -> None:
     trace = Trace(run / "island-0", 0, "job")
     trace.event("start", method="diloco")

@@ -1,6 +1,7 @@
 """The hub keeps an operator's amendment until a slot adopts it, through restarts, and drops one that no longer fits."""
 
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -147,6 +148,13 @@ def test_a_request_does_not_outlive_the_run():
     assert hub.run.is_done and fates(hub) == ["dropped"]
     with pytest.raises(RequestError, match="the run is done"):
         request(hub, {LR: 0.1}, "2")
+
+
+def test_a_finished_run_keeps_stages_for_when_it_is_lengthened():
+    hub = a_hub()
+    with mock.patch.object(type(hub.run), "is_done", True):
+        request(hub, {"stages": [{"at_tokens": 5000, "weights": {"b": 2.0}}]})
+    assert fates(hub) == ["pending"]
 
 
 def test_pending_requests_are_bounded(monkeypatch):

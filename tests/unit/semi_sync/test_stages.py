@@ -110,7 +110,7 @@ def test_status_names_the_current_and_the_next_stage(tmp_path: Path) -> None:
     assert lines() == ["In stage 1.", f"Stage 2 begins {second}"]
     island.read(30)
     third = "Stage 3 begins at 600 tokens (a 25%, b 75%, sync_every = 20)."
-    assert lines() == [f"In stage 2, which began {second}", third]
+    assert lines() == [f"In stage 2, which was due {second}", third]
 
 
 def test_amended_weights_hold_until_the_next_stage(tmp_path: Path) -> None:

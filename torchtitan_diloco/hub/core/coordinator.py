@@ -25,7 +25,7 @@ from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog, outweighs
 from torchtitan_diloco.hub.storage.store import DiskPolicy, Store
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_commands import AmendmentEntry, run_is_done
+from torchtitan_diloco.net.hub_commands import AmendmentEntry, outlasts_the_end, run_is_done
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord, key_of_state
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -325,7 +325,7 @@ class Hub:
         run = self.run
         try:
             require_values(entry.changes)
-            if run.is_done:
+            if run.is_done and not outlasts_the_end(entry.changes):
                 raise ValueError(run_is_done(entry.changes))
             if run.spec is not None and run.state is not None:
                 latest = [each.members for _, each in sorted(run.records.items()) if each.members][-1:]

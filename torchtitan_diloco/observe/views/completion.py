@@ -161,7 +161,7 @@ def stage_lines(status: Row) -> Iterator[str]:
     current = status.get("stage")
     later = status.get("next_stage")
     if current:
-        yield f"In stage {current['number']}, which began {describe_stage(current)}."
+        yield f"In stage {current['number']}, which was due {describe_stage(current)}."
     elif later:
         yield f"In stage {later['number'] - 1}."
     if later:

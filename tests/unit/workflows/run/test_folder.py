@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.amendment_requests import ask
 from torchtitan_diloco.workflows.run import folder as folder_module
 from torchtitan_diloco.workflows.run.folder import (
     DataIdentity,
@@ -280,3 +282,25 @@ def test_settings_that_the_islands_refuse_do_not_replace_the_earlier_ones(
     folder.close()
     assert (tmp_path / "config.toml").read_text() == kept
     assert json.loads((tmp_path / "run.json").read_text()) == {"name": kept}
+
+
+def test_edited_stages_are_refused_until_amend_has_sent_them(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    before = (
+        "job = {name = 'run', dump_folder = '.'}\ntraining.tokens = 9000\nsemi_sync.num_islands = 1\n"
+        "model = {name = 'llama3', flavor = 'debugmodel'}\ndata.sources = [{path = 'a'}, {path = 'b'}]\n"
+        "[[stages]]\nat_tokens = 5000\nweights = {a = 0, b = 1}\n"
+    )
+    folder = RunFolder(tmp_path / "run")
+    folder.write(
+        before, run_record(name="n", config_text="", data=DataIdentity(), ranks=[1], earlier=None, now=0.0)
+    )
+    island = folder.path / "island-0"
+    (island / "saves" / "step-5").mkdir(parents=True)
+    ask(island, "1", {"stages": [{"at_tokens": 5000, "weights": {"b": 1.0}}]})
+    Path("now.toml").write_text(before.replace("5000", "6000"))
+    edited = load_config(Path("now.toml")).config
+    with pytest.raises(UserError, match="amend FILE --stages"):
+        decide(folder, edited, fresh=False)
+    ask(island, "2", {"stages": plan_of(edited)})
+    assert decide(folder, edited, fresh=False).plan is Plan.CONTINUE
