@@ -178,7 +178,7 @@ class Campaign:
 def interrupted(campaign: Campaign, stop: Callable[[int], None]) -> None:
     campaign.begin("steps = 10", interval=4)
     campaign.hold.touch()
-    job = campaign.submit(pace_s=3)
+    job = campaign.submit(pace_s=6)  # the first export must end before the run does
     campaign.until(campaign.begun)
     stop(job)
     assert "ended with code" not in campaign.alerts()

@@ -136,7 +136,7 @@ def case(name: str, size: int, settings: str, marks: Any = (), **options: bool) 
             f"{SMALL} semi_sync.fragments=2 semi_sync.overlap=1 semi_sync.apply=rebase "
             "parallelism.fsdp_reshard_after_forward=never activation_checkpoint.mode=selective",
         ),
-        case("gossip", 1, f"{SMALL} semi_sync.gossip.js_probe_every=1"),
+        case("gossip", 1, f"{SMALL} semi_sync.gossip.js_probe_every=1 island.rewarm_steps=0"),
         case("experts", 1, EXPERTS, pytest.mark.titan03),
         *([case("per-pass", 1, SMALL, per_pass=True)] if V04 else []),
     ],
