@@ -77,7 +77,9 @@ def test_an_export_answers_a_local_task_and_ends_its_text(tmp_path: Path) -> Non
         AutoModelForCausalLM.from_pretrained(tmp_path / "my-model"),
     )
     assert sample["acc"] == 1
-    trained = CorpusTokenizer(resolve("bundled:bpe2048"))
+    trained = CorpusTokenizer(
+        resolve("bundled:bpe2048"), omits_bos=True
+    )  # as a corpus is prepared by default
     prompt, *texts = (
         ids[:-1].tolist() for ids in trained.encode([PROMPT, f"{PROMPT} sea", f"{PROMPT} land"])
     )
