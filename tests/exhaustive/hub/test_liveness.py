@@ -57,6 +57,8 @@ SMALL_DIFFERENCE = 2701
 """A seed in which a purged site's account comes within one token of the hub's count."""
 EARLIER_DELTA = 3051
 """A seed in which a job starts while a slot is about to merge its predecessor's delta."""
+EARLY_PURGE = 4032
+"""A seed in which a purged site has reported less than half of what the hub has merged."""
 UNKNOWN_PREDECESSOR = 2893
 """A seed in which a job that the hub has never accepted wakes beside its successor."""
 
@@ -122,7 +124,9 @@ def run_operated(folder, seed, actions=None, kind=OperatedSearch):
         search.search()
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=20, sweep=300, pinned=(SLOW_REPLAY, EARLIER_DELTA)))
+@pytest.mark.parametrize(
+    "seed", single_seeds(ci=1, slow=20, sweep=300, pinned=(SLOW_REPLAY, EARLIER_DELTA, EARLY_PURGE))
+)
 def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
     run_operated(tmp_path, seed)
 

@@ -78,9 +78,9 @@ def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | 
     if hub is None or ((is_rounding or is_inherited) and not has_lost_log):
         return whole
     # The rest counts once it is reported as trained, but the last reports of a lost log may never have been sent.
-    # A rest above all reported work is rather what an earlier release's branch has inherited.
+    # A rest above all other work, reported or on the way, is rather what an earlier release's branch has inherited.
     rest = max(0, more - unmerged)
-    never_reported = rest if has_lost_log and rest <= whole.trained else 0
+    never_reported = rest if has_lost_log and rest <= whole.trained + _unreported(run) else 0
     more = min(more, unmerged)
     if more < 0 and hub.rollbacks:
         lost["rollback"] -= more
