@@ -5,11 +5,11 @@ from typing import Any
 from hypothesis import strategies as st
 
 from torchtitan_diloco.config.defaults import AUTO_KEYS
-from torchtitan_diloco.config.schema.diloco import MirrorConfig
+from torchtitan_diloco.config.schema.diloco import MirrorConfig, StageTable
 from torchtitan_diloco.config.schema.fields import Kind, get, keys, kinds, put
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
 from torchtitan_diloco.config.schema.semi_sync import MergeGroup
-from torchtitan_diloco.config.schema.titan import ParamGroup
+from torchtitan_diloco.config.schema.titan import Count, ParamGroup
 from torchtitan_diloco.outer.registry import SHIPPED
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
@@ -67,6 +67,8 @@ def changed(key: str) -> Any:
         assert kind.item is not None
         if key == "islands":
             return [IslandTable(id=0, name="n", site="s", nodes=2, ranks=4, settings={"training.gc_freq": 9})]
+        if kind.item.table is StageTable:
+            return [StageTable(at_tokens=Count(9), weights={"p": 2.0}, lr_scale=0.5, sync_every=4)]
         if kind.item.table is MirrorConfig:
             return [MirrorConfig(remote="host:/spool", dir="d", every_s=1.5)]
         if kind.item.table is ParamGroup:
