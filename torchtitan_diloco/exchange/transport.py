@@ -328,6 +328,10 @@ class Transport(ABC):
             timeout_s: The longest time to block. It may be 0.
         """
 
+    def may_have_sent(self, slot: int) -> bool:
+        """Return False if the payload of an offered slot has certainly never left this incarnation."""
+        return True
+
     @abstractmethod
     def withdraw(self) -> None:
         """Abort the open slots that this island has not confirmed yet; ``result`` reports how each ended."""

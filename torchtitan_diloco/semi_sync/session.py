@@ -292,13 +292,19 @@ class Session:
                 ask_again(folder, requests_of(lost), outer.amendments, [budgets_of(lost)], outer.generation)
             # A member still gets the outcomes of its open slots. A new member gets none of its earlier ones.
             missed = math.inf if joined.new_member else outer.slot
+            # Peers may still commit a killed predecessor's delta, which has the samples of this island's later steps.
+            foreign = [] if joined.new_member else self._account.recall(outer, self._may_have_sent)
             counted = self._account.reconcile(outer, joined.receipts, missed)
-            change = find_change(outer, before, sent, restart_all, counted)
+            own = {index: flight for index, flight in sent.items() if flight.slot not in foreign}
+            change = find_change(outer, before, own, restart_all, counted)
             if self.activity and outage and not change.replaced:
                 self.activity.outage = outage
             return joined, change
 
         return poll
+
+    def _may_have_sent(self, slot: int) -> bool:
+        return self.transport is None or self.transport.may_have_sent(slot)
 
     def _abandon(self, fork: Fork) -> None:
         """Record that the island's commits after ``fork`` are not part of the run."""

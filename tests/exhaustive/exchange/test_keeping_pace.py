@@ -15,6 +15,7 @@ from torchtitan_diloco.observe.views.status import run_status
 FAST_S, EVERY = 4.0, 12
 INTERVAL_S = FAST_S * EVERY
 REGRESSIONS = (
+    5,  # peers commit a killed island's deltas after its next job has offered the same slots
     7,  # an island skips past the end of the budget, and stops before the last slot
     1211,  # an island is evicted while its confirmation is on the way
 )

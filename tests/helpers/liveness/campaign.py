@@ -23,6 +23,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.config.schema.semi_sync import OuterConfig
 from torchtitan_diloco.errors import Unanswered
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.exchange.peer import protocol
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
 
@@ -85,13 +86,14 @@ class Campaign(Stalls):
         self._observe_commits(stack)
 
     def _observe_commits(self, stack):
-        offer, commit = GlooTransport.offer, OuterState.commit
+        transfer, commit = protocol.first_transfer, OuterState.commit
         offered = {}
 
-        def observe_offer(transport, header, payload, *arguments):
-            samples = samples_in(transport._slots._merge, header.fragment, payload)
-            offered[header.island, header.slot, header.lineage] = samples, header.tokens
-            offer(transport, header, payload, *arguments)
+        def observe_transfer(offer, island, merge):
+            header = offer.header
+            samples = samples_in(merge, header.fragment, offer.payload)
+            offered[island, header.slot, header.lineage] = samples, header.tokens
+            return transfer(offer, island, merge)
 
         def observe(state, slot, index, advance, participants, *arguments):
             before = state.states[index]
@@ -106,7 +108,7 @@ class Campaign(Stalls):
                 self.rounded_away[index, after.lineage] = self._too_light(deltas)
             return after
 
-        stack.enter_context(mock.patch.object(GlooTransport, "offer", observe_offer))
+        stack.enter_context(mock.patch.object(protocol, "first_transfer", observe_transfer))
         stack.enter_context(mock.patch.object(OuterState, "commit", observe))
 
     def _too_light(self, deltas):

@@ -7,7 +7,7 @@ from unittest import mock
 from tests.helpers.liveness.campaign import Campaign
 from tests.helpers.liveness.lighthouse import STEP_S
 from tests.helpers.liveness.stalls import is_predecessor
-from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.exchange.peer import protocol
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
@@ -31,15 +31,15 @@ class PacedCampaign(Campaign):
         self.counted = Counter()  # by island; a kill can end a step before the method counts it
         count = DiLoCo.count
         self._offered = offered = {}  # by island and slot
-        offer, commit = GlooTransport.offer, OuterState.commit
+        transfer, commit = protocol.first_transfer, OuterState.commit
 
         def observe_step(method, step, tokens):
             self.counted[method.setup.island] += tokens
             count(method, step, tokens)
 
-        def observe_offer(transport, header, *arguments):
-            offered[header.island, header.slot] = header.tokens
-            offer(transport, header, *arguments)
+        def observe_transfer(offer, island, merge):
+            offered[island, offer.slot] = offer.header.tokens
+            return transfer(offer, island, merge)
 
         def observe_commit(state, slot, index, advance, participants, *arguments):
             after = commit(state, slot, index, advance, participants, *arguments)
@@ -49,7 +49,7 @@ class PacedCampaign(Campaign):
             return after
 
         stack.enter_context(mock.patch.object(DiLoCo, "count", observe_step))
-        stack.enter_context(mock.patch.object(GlooTransport, "offer", observe_offer))
+        stack.enter_context(mock.patch.object(protocol, "first_transfer", observe_transfer))
         stack.enter_context(mock.patch.object(OuterState, "commit", observe_commit))
 
     def configure(self, config):

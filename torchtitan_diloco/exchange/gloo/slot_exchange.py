@@ -165,6 +165,9 @@ class SlotExchange:
         needs_steps = wait.phase is Phase.HEADERS
         return any(links.stalled_s(island, needs_steps=needs_steps) >= STUCK_S for island in wait.islands)
 
+    def has_sent(self, slot: int) -> bool:
+        return slot in self._protocol.transferred
+
     def withdraw(self) -> None:
         self._events.put(self._protocol.withdraw)
 

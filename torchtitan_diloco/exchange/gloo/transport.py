@@ -214,6 +214,9 @@ class GlooTransport(Transport):
         why = self._connection.excluded or f"it has waited for {self._slots.waiting}"
         return f"none of this island's work was merged within island.unmerged_timeout_s: {why}"
 
+    def may_have_sent(self, slot: int) -> bool:
+        return self._slots.has_sent(slot)
+
     def withdraw(self) -> None:
         self._connection.give_up()
         self._slots.withdraw()

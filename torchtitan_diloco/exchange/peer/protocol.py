@@ -60,6 +60,7 @@ class SlotProtocol:
         self.floor = 0  # earlier slots are finalized or predate this island's join
         self.committed: dict[int, tuple[str, str]] = {}  # slot -> (epoch, digest)
         self.failed: set[int] = set()
+        self.transferred: set[int] = set()  # slots in which this island has begun to send its payload
         self.behind: set[int] = set()  # slots to be offered again, unless healing takes this island past them
         # Attempts that this island has left, or promised not to confirm.
         self.void: set[tuple[int, str]] = set()
@@ -399,6 +400,7 @@ class SlotProtocol:
             return self._fail(offer, IDLE if is_idle else NO_FINITE_DELTA)
         offer.participants = participants
         offer.phase = Phase.BULK
+        self.transferred.add(offer.slot)
         return [first_transfer(offer, self.me.island, self.merge)]
 
     def _headers_of(self, offer: Offer) -> dict[int, Header]:
@@ -448,6 +450,7 @@ class SlotProtocol:
         oldest = self.floor - REMEMBERED
         self.committed = {s: v for s, v in self.committed.items() if s > oldest}
         self.failed = {s for s in self.failed if s > oldest}
+        self.transferred = {s for s in self.transferred if s > oldest}
         self.void = {a for a in self.void if a[0] > oldest}
         self.headers = {a: h for a, h in self.headers.items() if a[0] >= self.floor and a[0] != outcome.slot}
         present = self.epoch.islands() if self.epoch is not None else (self.me.island,)

@@ -95,6 +95,7 @@ class TokenAccount:
         self._stored = Stored(run_id, [FragmentAccount() for _ in sizes])
         self._file: InPlaceFile | None = None
         self._reach: tuple[str, int] | None = None  # of the latest delta
+        self._in_doubt: dict[int, tuple[int, Delta]] = {}  # by number: a predecessor's, with their fragments
         self._is_open = False
         self._changed = False
         self._reported_steps = 0
@@ -166,6 +167,7 @@ class TokenAccount:
         fragment = self.fragments[index]
         delta = fragment.sent.pop(number, None)
         if delta is not None and merged:
+            self._in_doubt.pop(number, None)
             self._reclaim(index, delta.tokens)
             fragment.merged += delta.tokens
             fragment.discount += (discount - fragment.discount) * delta.tokens / max(1, fragment.merged)
@@ -269,6 +271,16 @@ class TokenAccount:
             fragment.give_up(later)
             fragment.merged = before.merged
 
+    def recall(self, outer: OuterState, may_have_sent: Callable[[int], bool]) -> list[int]:
+        """Before ``reconcile``, put back the predecessor's deltas that were merged after the join. Return their numbers."""
+        recalled = []
+        for number, (index, delta) in self._in_doubt.items():
+            is_merged = outer.states[index].last_merges.get(str(self._trace.island)) == number
+            if is_merged and not may_have_sent(number):
+                self.fragments[index].sent[number] = delta
+                recalled.append(number)
+        return recalled
+
     def reconcile(self, outer: OuterState, receipts: Receipts | None, before: float) -> list[int]:
         """Adopt a loaded state, and settle the deltas numbered below ``before``, whose outcomes the island missed.
 
@@ -298,6 +310,8 @@ class TokenAccount:
                     self.settle(index, number, merged, version, lineage, discount)
                     if merged:
                         counted.append(number)
+                    elif number >= outer.slot:
+                        self._in_doubt[number] = index, delta
         # This comes last, because a run that repeats itself bit for bit would otherwise count a delta twice.
         for index, entry in enumerate(entries):
             self._redo(index, undone[index], entry)
