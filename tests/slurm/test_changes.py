@@ -148,7 +148,7 @@ def shrink(run, corpora):
     """Make the model, its batch and the waits small. The transport and the islands' number stay."""
     shape = {"n_layers": 1, "dim": 32, "n_heads": 2, "ffn_dim": 64}
     run["model"] = {"name": "llama3", "hf_assets_path": "bundled:bpe2048", **shape}
-    run["data"]["sources"] = [{"path": str(path)} for path in corpora]
+    run["data"]["sources"] = [{"path": str(path), "weight": 1.0} for path in corpora]
     run["training"] = {"seq_len": 64, "local_batch_size": 2, "tokens": BUDGET, "steps": 50_000}
     run["semi_sync"] |= {"sync_every": 5, "fragments": 1, "overlap": 0}
     run["validation"] = {"enable": False}
