@@ -140,11 +140,21 @@ class StreamingLoop:
         loop = self._loop
         if (step_s := loop.catch_up.step_time()) is not None:
             step = self._entry.skip_ahead(step, step_s, "it joined while the other islands were training")
+            step = self._follow_slots(step)
         if self.pace is not None:
             step = self._follow_fastest(self.pace, step)
         if loop.trains_through_faults:
             step = self._follow_outage(step)
         return step
+
+    def _follow_slots(self, step: int) -> int:
+        """Skip to the run's latest slot, if the island has joined at the step of a shorter history that then lost."""
+        loop = self._loop
+        passed = loop.clock.due(loop.next_slot - 1)
+        if passed - step <= loop.own_interval(loop.next_slot):
+            return step
+        log_skipped_steps(loop.setup, step, passed, "the run has passed their slots")
+        return self._skip_to(step, passed)
 
     def _follow_fastest(self, pace: PaceKeeper, step: int) -> int:
         loop = self._loop

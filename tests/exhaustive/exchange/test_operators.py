@@ -55,6 +55,7 @@ REGRESSIONS = (
 )
 """Seeds of ``LosslessCampaign``. The codec changes a seed's timing, and so its faults."""
 DEFAULT_REGRESSIONS = (
+    30,  # an island joins at the step of one history, and gets the state of a longer one
     2436,  # every model of a rolled-back run is lost, and its last member has kept its saved membership
     2522,  # the run is rolled back to a checkpoint from before its first slot
     2654,  # without a budget, two islands wait for the whole interval of a ten times slower one
