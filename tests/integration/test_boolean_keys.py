@@ -29,7 +29,8 @@ ONE_STEP = [
 ]
 COPIES_OF_THE_FILE = ("written", "recorded_settings", "agreement", "inner_settings")
 """Fields of the trainer's settings that change with a key even if nothing reads that key."""
-NOT_FOR_THE_TRAINER = ("slurm.",)
+NOT_FOR_THE_TRAINER = ("slurm.", "job.require_hf_export")
+"""`validate` and `slurm submit` read these."""
 IDLE = {key for need in NEEDS for key in need.keys}
 """The tiny run meets none of these keys' needs."""
 

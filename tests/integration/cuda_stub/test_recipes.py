@@ -21,7 +21,7 @@ from torchtitan_diloco.workflows.plan.scenario import build_scenario
 RECIPES = REPO / "train_configs"
 WITHOUT_INPUTS = (
     *("--model.hf_assets_path=bundled:bpe2048", "--data.sources=[]", "--data.assignment=shards"),
-    *("--data.held_out=0", "--validation.enable=false", "--metrics.enable_tensorboard=false"),
+    *("--stages=[]", "--data.held_out=0", "--validation.enable=false", "--metrics.enable_tensorboard=false"),
 )
 PASSES = 2
 """Per step. The second adds to the gradients of the first, and any further ones would only take time."""
