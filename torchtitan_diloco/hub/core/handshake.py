@@ -196,6 +196,8 @@ class Handshake:
                 # Slots that began without the island do not wait for it.
                 entry.first = max([slot, *(s + 1 for s in self._run.open)])
                 entry.warming = warming
+                # An island that comes back with an outdated state has nothing to merge until it has healed.
+                entry.straggling = not warming and self._has_missed_slot(member.island, slot)
                 entry.late = any(other.stepped is not None for other in self._membership.members.values())
         elif entry.warming and not warming and slot > entry.first:
             entry.warming = entry.straggling = False  # it has compiled and caught up
@@ -203,6 +205,11 @@ class Handshake:
         self.uploads.drop(member)
         self._membership.heartbeat(member, 0.0)
         return Admitted(self._step_for(entry), self.expected_islands(), late=not entry.initial)
+
+    def _has_missed_slot(self, island: int, since: int) -> bool:
+        """Return whether a slot from ``since`` on has committed without the island."""
+        later = (record for slot, record in self._run.records.items() if slot >= since)
+        return any(record.status == "committed" and island not in record.takers for record in later)
 
     def _bootstrap(self, entry: MemberEntry) -> JoinReply:
         """Bootstrap the run from the island with the longest history, once enough islands have joined."""
