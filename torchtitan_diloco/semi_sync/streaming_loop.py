@@ -173,7 +173,9 @@ class StreamingLoop:
             assert loop.activity is not None
             loop.activity.interval = loop.own_interval(loop.next_slot)
             outage = gateway.follow_outage(Outage(passed=loop.clock.progress(step)) if is_overdue else None)
-            return outage.passed, loop.activity.step_s if loop.activity.take_stall() else 0.0
+            # A hub that has dropped the island tells it the others' step only after it has rejoined.
+            has_stalled = not gateway.transport.is_cut_off and loop.activity.take_stall()
+            return outage.passed, loop.activity.step_s if has_stalled else 0.0
 
         passed, stalled_step_s = self._calls.ask(follow)
         reached = max(step, loop.clock.own_step(passed))
@@ -227,6 +229,8 @@ class StreamingLoop:
         outer step for a few inner steps.
         """
         loop = self._loop
+        if loop.loss_guard.verdict.action == "defer":  # the guard has delayed the slot, and must judge it
+            return False
         is_late = step - loop.clock.due(slot) > loop.own_interval(slot) / 2
         # Once one fragment has sent its delta, all others follow, or one of them could be passed again and again.
         since_empty = 0 if self.last_empty_slot is None else slot - self.last_empty_slot
