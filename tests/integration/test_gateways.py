@@ -185,16 +185,20 @@ def test_empty_syncs_that_commit_have_the_same_bits_with_gateways(runs, transpor
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
 def test_rebasing_has_the_same_bits_with_gateways_and_a_stop_between_sends_and_results(runs, transport):
     settings = f"--semi_sync.fragments 2 --semi_sync.overlap 3 --semi_sync.apply rebase {FEEDBACK}"
+    settings += " --training.steps 12"
     runs.add("one", transport, settings, (2, 1, ""), (1, 1, ""))
     runs.add("two", transport, settings, (2, 2, ""), (1, 1, ""))
-    runs.cases["two"]["stop_after"] = 4  # the step of a periodic checkpoint
+    # The step of a periodic checkpoint. At the first one, the samples are not yet leased, so only one slot is in flight.
+    runs.cases["two"]["stop_after"] = 8
     runs.train()
-    assert len(list(runs.island("two").glob("checkpoint/step-4/sent.*"))) == 4
+    assert len(list(runs.island("two").glob("checkpoint/step-8/sent.*"))) == 4
+    for number in (0, 1):  # otherwise the faster island resumes alone
+        (runs.island("two", number) / "membership.json").unlink(missing_ok=True)
     runs.add("two", transport, settings, (2, 2, ""), (1, 1, ""))
     runs.train()
     assert digests(runs.island("one")) == digests(runs.island("one", 1))
     for number in (0, 1):
-        assert_same_outer_state(runs.island("one", number), runs.island("two", number), 8)
+        assert_same_outer_state(runs.island("one", number), runs.island("two", number), 12)
         counts = events(runs.island("two", number), "account")[-1]["counts"]
         assert counts["merged"] == counts["trained"] > 0
     assert audit_run([runs.island("two").parent]).problems == []
