@@ -1,9 +1,14 @@
 # Sourced by the other scripts: functions that make or reuse .venv in the working directory and install the package.
 
+# The Lighthouse needs TorchFT, which has no wheel for a Python after 3.13.
 make_venv() {
-    local python="${PYTHON:-python3}"
-    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
-        echo "$0: needs Python 3.11 or newer, and $python is missing or older; set PYTHON to one" >&2
+    local python="${PYTHON:-python3.13}"
+    if [ -z "${PYTHON:-}" ] && ! "$python" -V &>/dev/null && command -v micromamba >/dev/null; then
+        micromamba create -q -y -p "$PWD/.venv/python" -c conda-forge python=3.13
+        python=.venv/python/bin/python3.13
+    fi
+    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 13))' || {
+        echo "$0: needs Python 3.13, and $python is missing or older; install it or micromamba, or set PYTHON to it" >&2
         exit 2
     }
     "$python" -m venv .venv

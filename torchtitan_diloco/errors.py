@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing|file write failed|unexpected pos \d+ vs \d+")
 """Messages of torch 2.14.1's zip writer for a failed write, which omit the cause.
@@ -23,8 +23,6 @@ EXIT_INTERRUPTED = 130
 
 Severity = Literal["error", "warning", "note"]
 _LEADING_KEY = re.compile(r"[\[-]*(\w+(?:\[\d+\]|\.\w+)+)")
-
-E = TypeVar("E", bound=BaseException)
 
 
 class Finding(str):
@@ -213,7 +211,7 @@ def causes(error: BaseException) -> Iterator[BaseException]:
         ahead += [e for e in (cause.__cause__, cause.__context__) if e is not None]
 
 
-def drop_tracebacks(error: E) -> E:
+def drop_tracebacks[E: BaseException](error: E) -> E:
     """Remove the tracebacks of an expected error and of its causes, and return the error.
 
     An exception stored in a future or a local variable forms a reference cycle with its traceback. The cycle keeps the

@@ -20,10 +20,15 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # the compatibility tests check out the released commits
-      - name: Free the disk for two CUDA builds of PyTorch
+      - uses: actions/setup-python@v5
+        with:
+          python-version: |
+            3.13
+            3.14
+      - name: Free the disk for three CUDA builds of PyTorch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
       - name: Lint and test
         # The tests of Slurm and of network namespaces need root. Git then needs the checkout to be root's too.
         run: |
           sudo chown -R root: .
-          sudo bash .ci/run
+          sudo env "PATH=$PATH" bash .ci/run

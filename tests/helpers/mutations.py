@@ -9,15 +9,12 @@ import ast
 import inspect
 import types
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 import pytest
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
-class Fault(Generic[T]):
+class Fault[T]:
     """A source mutation. ``case`` names the test scenario needed to detect it."""
 
     name: str

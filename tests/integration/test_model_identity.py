@@ -50,7 +50,10 @@ def test_islands_with_different_templates_do_not_train_together(method, kind, tm
         until(lambda: any(island.process.poll() is not None for island in islands))
         refused = next(island for island in islands if island.process.poll() is not None)
         assert "must agree on tokenizer.chat_template: " in refused.output, refused.output[-3000:]
-        assert not any(refused.events(island, "round") for island in (0, 1))
+        number = islands.index(refused)
+        assert not refused.events(number, "round")
+        # The other island may have started the run alone.
+        assert all(number not in event["participants"] for event in refused.events(1 - number, "round"))
 
 
 @pytest.mark.parametrize("kind, workers", [("hub", 0), ("spool", 1)])

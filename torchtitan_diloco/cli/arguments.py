@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 import tyro
 
@@ -19,8 +19,6 @@ from torchtitan_diloco.config.parsing.overrides import is_bare_setting
 from torchtitan_diloco.config.parsing.values import keys_named
 from torchtitan_diloco.config.schema.fields import keys, schema_name
 from torchtitan_diloco.errors import UserError
-
-T = TypeVar("T")
 
 POSITIONAL = "positional"
 """The spelling of a value that has no flag before it."""
@@ -140,7 +138,7 @@ def split_overrides(argv: Sequence[str], flags: Sequence[str] = ()) -> tuple[lis
 
 
 @dataclass(frozen=True)
-class Parser(Generic[T]):
+class Parser[T]:
     """The arguments of a command. docs/reference/cli.md is generated from the parsers that the commands' modules define."""
 
     name: str

@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -31,8 +31,6 @@ _MAP_FAILED = ctypes.c_void_p(-1).value
 
 MAPPED_FILES = 1 << 14
 """Files of all corpora that a process keeps mapped. Each takes up to two of the 65,530 maps that Linux allows by default."""
-
-_Scalar = TypeVar("_Scalar", bound=np.generic)
 
 
 class Sequences(NamedTuple):
@@ -126,7 +124,7 @@ def prefetch(view: npt.NDArray[np.generic]) -> None:
     _libc.madvise(address - padding, view.nbytes + padding, mmap.MADV_WILLNEED)
 
 
-def copied(view: npt.NDArray[_Scalar]) -> npt.NDArray[_Scalar]:
+def copied[Scalar: np.generic](view: npt.NDArray[Scalar]) -> npt.NDArray[Scalar]:
     """Copy a contiguous view of a map. NumPy would keep the interpreter lock while a small view waits for the disk."""
     values = np.empty_like(view)
     ctypes.memmove(values.ctypes.data, view.ctypes.data, view.nbytes)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.files import Lines
@@ -21,8 +21,6 @@ _THREADS = 8
 _HANDOVERS = 512
 _NAMED = 20  # files in one error
 
-Item = TypeVar("Item")
-
 
 class FileProgress:
     """The results of an unfinished pass, one JSON line per file, in the first of ``places`` that can be written."""
@@ -30,7 +28,7 @@ class FileProgress:
     def __init__(self, places: Sequence[Path] = ()) -> None:
         self._places = places
 
-    def map(
+    def map[Item](
         self, check: Callable[[Item], Any], items: Sequence[Item], files_of: Callable[[Item], Sequence[Path]]
     ) -> list[Any]:
         """Return ``check`` of each item, which is not called again while the item's files are unchanged.

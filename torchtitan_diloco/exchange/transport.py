@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 import torch
 
@@ -417,12 +417,11 @@ class Transport(ABC):
 MakeTransport = Callable[..., Transport]
 """Called with the [island], [lighthouse] and [transport] sections and the merge rule."""
 
-Made = TypeVar("Made", bound=MakeTransport)
 
 _TRANSPORTS: Registry[MakeTransport] = Registry(TRANSPORT, "transport", UserError)
 
 
-def register_transport(
+def register_transport[Made: MakeTransport](
     name: str, *, traits: TransportTraits | None = None, options: type | None = None
 ) -> Callable[[Made], Made]:
     """Decorator of a class or function: make a transport selectable as ``[transport] kind = "<name>"``.

@@ -9,14 +9,12 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from statistics import median
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.store.events import Trace
-
-T = TypeVar("T")
 
 ALERT = "slow_rank"
 FIRST_CHECK = 20
@@ -95,7 +93,7 @@ class SlowRankWatch:
         self._steps, self._due = 0, FIRST_CHECK
         self._data_s = self._steps_s = 0.0
 
-    def timed(self, batches: Iterator[T]) -> Iterator[T]:
+    def timed[T](self, batches: Iterator[T]) -> Iterator[T]:
         """Yield the batches, and record the wait for each."""
         began = time.perf_counter()
         for batch in batches:

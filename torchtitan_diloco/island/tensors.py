@@ -6,7 +6,7 @@ They are those of TorchTitan 0.3. Version 0.4 renames some modules and stacks th
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -17,8 +17,6 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.titan.utils import canonical_fqn
 from torchtitan_diloco.util.versions import V04
-
-M = TypeVar("M")
 
 _EXPERTS = {"w13.weight": ("w1_EFD", "w3_EFD"), "w2.weight": ("w2_EDF",)}
 _GPT_OSS_EXPERTS = {
@@ -87,7 +85,7 @@ def model_parameters(model_parts: Iterable[nn.Module]) -> Iterator[nn.Parameter]
         yield from part.parameters()
 
 
-def modules_of_type(model_parts: Iterable[nn.Module], kind: type[M]) -> list[M]:
+def modules_of_type[M](model_parts: Iterable[nn.Module], kind: type[M]) -> list[M]:
     """List the modules of one class in this rank's pipeline stages."""
     return [module for part in model_parts for module in part.modules() if isinstance(module, kind)]
 

@@ -4,7 +4,7 @@ A rejected request never changes the hub's state.
 """
 
 import json
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -27,8 +27,6 @@ must read its file again with the run's defaults.
 """
 
 DEEPEST = 16  # maximum nesting depth
-
-T = TypeVar("T")
 
 
 class RequestError(Exception):
@@ -87,7 +85,7 @@ def parse_message(body: bytes) -> dict[str, Any]:
     return data
 
 
-def decoded(body: bytes, schema: type[T], name: str) -> T:
+def decoded[T](body: bytes, schema: type[T], name: str) -> T:
     """Parse JSON as ``schema``. Raises RequestError, which calls the message ``name``."""
     try:
         return msgspec.json.decode(body, type=schema)

@@ -4,7 +4,7 @@ These are `rollback`, `amend URL` and `hub evict`, and the request for the run s
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import httpx
 import msgspec
@@ -37,8 +37,6 @@ AMEND_CHOICES = (
     f"you can change {', '.join(_SETTINGS_BY_KEY)}; --weights sets "
     "the weights of the data, --lr-scale scales the inner learning rate, and --stages sends the file's [[stages]]"
 )
-
-T = TypeVar("T")
 
 
 class RollbackRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -173,7 +171,7 @@ class RemoteAmendments(RemoteRun):
         response = self._send("POST", AMENDMENTS_ROUTE, json=msgspec.to_builtins(AmendRequest(changes)))
         return self._decode(response, AmendmentEntry)
 
-    def _decode(self, response: httpx.Response, kind: type[T]) -> T:
+    def _decode[T](self, response: httpx.Response, kind: type[T]) -> T:
         unknown = "takes no amendments; give the address of a hub, upgrade that hub, or run amend at a site"
         remedy = "use --list to check whether the hub has received the request"
         return self._reply(response, kind, unknown, remedy)

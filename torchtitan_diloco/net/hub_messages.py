@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import accumulate
 from math import prod
-from typing import Annotated, Any, Literal, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 import torch
 import xxhash
@@ -75,7 +75,6 @@ from torchtitan_diloco.util.schema import LARGEST, convert
 RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40
 
-Section = TypeVar("Section", CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig)
 
 Layout = tuple[tuple[tuple[str, tuple[int, ...]], ...], ...]
 """For each fragment, the name and shape of each tensor. A tensor that is split by rows has the shape of its part."""
@@ -196,7 +195,9 @@ class RunSpec:
     def weight(self) -> Weight:
         return merge_weight(self._merging[0], self._section("outer", OuterConfig))
 
-    def _section(self, name: str, table: type[Section]) -> Section:
+    def _section[Section: (CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig)](
+        self, name: str, table: type[Section]
+    ) -> Section:
         """Rebuild ``[semi_sync.<name>]``."""
         keys = {f.name: f"semi_sync.{name}.{f.name}" for f in fields(table)}
         values = {name: self.settings[key] for name, key in keys.items() if key in self.settings}

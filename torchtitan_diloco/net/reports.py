@@ -11,7 +11,7 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 import httpx
@@ -55,8 +55,6 @@ PHASE_STATES = {
 REQUEST_S = 10.0
 FAILURE_S = 2 * REQUEST_S
 """The longest delay of a job's end by its report. Slurm kills a job 30 s after SIGTERM by default."""
-
-T = TypeVar("T")
 
 
 def report_folder(spool: Path, run_id: str) -> Path:
@@ -207,7 +205,7 @@ class RemoteRun:
                 return other_release(hub.protocol, hub.hub_version, here="this machine", there="the hub")
         return None
 
-    def _reply(self, response: httpx.Response, kind: type[T], unknown: str, remedy: str) -> T:
+    def _reply[T](self, response: httpx.Response, kind: type[T], unknown: str, remedy: str) -> T:
         """Decode a response. ``unknown`` describes a server that lacks the route; ``remedy`` follows a garbled reply."""
         if response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED):
             raise UserError(f"{self._url} {unknown}")

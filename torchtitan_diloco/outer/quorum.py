@@ -227,7 +227,7 @@ def weights(counts: Sequence[tuple[int, int]], kind: Weight, factors: Sequence[f
         raw = [tokens * tokens / steps if steps else 0.0 for steps, tokens in counts]
     if factors:
         raw = [value * factor for value, factor in zip(raw, factors, strict=True)]
-    # sum() rounds differently from Python 3.12 on, and islands need not run the same one.
+    # The rounding of sum() may change with Python, and islands need not run the same version.
     total = math.fsum(raw)
     if total == 0.0:
         raise ValueError("no island made an inner step since its last slot")

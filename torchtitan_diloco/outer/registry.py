@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import fields, is_dataclass
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 
@@ -63,8 +63,6 @@ _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
 _modules: dict[tuple[str, str], str] = {}
 """(setting, name) -> the module whose import has registered the name."""
 
-Entry = TypeVar("Entry")
-
 
 class PluginError(ValueError):
     """A plug-in cannot be imported, or its options or state differ from those of the run."""
@@ -74,7 +72,7 @@ class MissingPlugin(UserError):
     """The hub or a worker lacks the run's outer optimizer."""
 
 
-class Registry(Generic[Entry]):
+class Registry[Entry]:
     """The implementations that one of the ``EXTENSIBLE`` settings selects by name.
 
     Args:

@@ -4,13 +4,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
 from torchtitan_diloco.outer.kernels import buffer_pool
-
-T = TypeVar("T")
 
 CHUNK = 4 << 20  # bytes per message when values pass through rank 0
 
@@ -96,14 +94,14 @@ class ShardedTensor(torch.Tensor):
         return Buffer(self.handle, self.part_sizes[rank], self.dtype)
 
 
-def map_parts(function: Callable[..., T], tensor: torch.Tensor, *arguments: Any) -> list[T]:
+def map_parts[T](function: Callable[..., T], tensor: torch.Tensor, *arguments: Any) -> list[T]:
     """Call ``function(part, *arguments)`` concurrently on the ranks that hold a tensor. A plain tensor has one part."""
     if not isinstance(tensor, ShardedTensor):
         return [function(tensor, *arguments)]
     return tensor.ranks.run({extent.rank: (function, tensor, *arguments) for extent in tensor.extents})
 
 
-def map_ranges(function: Callable[..., T], tensor: torch.Tensor, *arguments: Any) -> list[T]:
+def map_ranges[T](function: Callable[..., T], tensor: torch.Tensor, *arguments: Any) -> list[T]:
     """Like ``map_parts``, as ``function(part, index of its first element, *arguments)``. Each rank must hold one extent."""
     if not isinstance(tensor, ShardedTensor):
         return [function(tensor, 0, *arguments)]
@@ -111,7 +109,7 @@ def map_ranges(function: Callable[..., T], tensor: torch.Tensor, *arguments: Any
     return tensor.ranks.run({e.rank: (function, tensor, e.start // size, *arguments) for e in tensor.extents})
 
 
-def visit_bytes(
+def visit_bytes[T](
     tensor: torch.Tensor, start: int, stop: int, visit: Callable[[int, memoryview], T]
 ) -> list[T]:
     """Call ``visit(offset, memory)`` for bytes ``start : stop`` of a flat tensor, on the ranks that hold them.
@@ -170,7 +168,7 @@ def _memory(tensor: torch.Tensor) -> memoryview:
     return tensor.view(torch.uint8).numpy().data
 
 
-def _visit(
+def _visit[T](
     part: torch.Tensor, places: Mapping[int, slice], visit: Callable[[int, memoryview], T], state: None
 ) -> tuple[None, dict[int, T]]:
     return state, {offset: visit(offset, _memory(part)[place]) for offset, place in places.items()}

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Callable
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.group import IslandGroup
@@ -14,13 +14,11 @@ from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-G = TypeVar("G")
 
 REPORT_S = 5.0  # interval between reports of a long wait
 
 
-def wait_for(
+def wait_for[T](
     group: IslandGroup,
     trace: Trace,
     drain: DrainFlag,
@@ -79,7 +77,7 @@ def report_waiting(trace: Trace, waiting: Waiting) -> None:
     logger.info("waiting (%.0f s so far) for %s", time.time() - waiting.since, waiting)
 
 
-class GatewayCalls(Generic[G]):
+class GatewayCalls[G]:
     """Calls one of the gateway's objects. Every method is a collective of the ranks' training threads.
 
     The functions that the methods take run on the gateway only, and must not start a collective themselves.
@@ -105,16 +103,16 @@ class GatewayCalls(Generic[G]):
         assert self._session is not None
         return self._session
 
-    def ask(self, call: Callable[[G], T]) -> T:
+    def ask[T](self, call: Callable[[G], T]) -> T:
         """Return the small result of ``call``, which must not block, on all ranks."""
         result: T = self._setup.group.broadcast(self._call(call))
         return result
 
-    def start_and_wait(self, start: Callable[[G], Callable[[], T | None]]) -> T:
+    def start_and_wait[T](self, start: Callable[[G], Callable[[], T | None]]) -> T:
         """Start a join or heal in the background, and ``wait`` with the function that ``start`` returns."""
         return self.wait(self._call(start))
 
-    def wait(
+    def wait[T](
         self,
         poll: Callable[[], T | None] | None,
         phase: Phase | Callable[[], Phase] = "membership wait",
@@ -144,5 +142,5 @@ class GatewayCalls(Generic[G]):
                 on_drain=lambda: on_drain(self.session),
             )
 
-    def _call(self, call: Callable[[G], T]) -> T | None:
+    def _call[T](self, call: Callable[[G], T]) -> T | None:
         return call(self._target) if self._target else None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -55,7 +55,6 @@ POLL_S = 0.5
 LONG_WAIT_S = 300.0
 """A join that is stopped after this long, as at the walltime, counts as failed."""
 
-T = TypeVar("T")
 Loaded = tuple[Joined, StateChange]
 
 
@@ -258,7 +257,7 @@ class Session:
         if self.transport is not None:
             self.transport.leave("rollback" if self._is_rolled_back() else "drain")
 
-    def start(self, call: Callable[..., T], *arguments: Any) -> Callable[[], T | None]:
+    def start[T](self, call: Callable[..., T], *arguments: Any) -> Callable[[], T | None]:
         """Make a blocking call in the background, and return a function that polls it."""
         future = in_background(call, *arguments)
         return lambda: future.result() if futures.wait([future], timeout=POLL_S).done else None

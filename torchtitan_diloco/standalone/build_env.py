@@ -48,8 +48,8 @@ ACTIONS = {
     "image": (
         "FILE.sif [BASE]",
         "Build an Apptainer image with everything in it, on a machine that has internet access and the cluster's processor "
-        "architecture. BASE is a base image with Python 3.11 or newer, such as the centre's image with its network "
-        "libraries: a local .sif file, or a name in a registry (default: python:3.12).",
+        "architecture. BASE is a base image with Python 3.13 or 3.14, such as the centre's image with its network "
+        "libraries: a local .sif file, or a name in a registry (default: python:3.13).",
     ),
     "here": (
         "",
@@ -150,10 +150,10 @@ def python() -> str:
 def require_python() -> None:
     """Raise UsageError if the chosen interpreter is too old for the package."""
     try:
-        call(python(), "-c", "import sys; sys.exit(sys.version_info < (3, 11))")
+        call(python(), "-c", "import sys; sys.exit(sys.version_info < (3, 13))")
     except subprocess.CalledProcessError:
         raise UsageError(
-            f"{python()} is older than Python 3.11; load a newer one's module, or set PYTHON"
+            f"{python()} is older than Python 3.13; load a newer one's module, or set PYTHON"
         ) from None
 
 
@@ -258,7 +258,7 @@ def base_image(base: str) -> Tuple[str, str]:
 
 def image(file: str, base: str = "") -> None:
     source = Source()
-    agent, base = base_image(base or "python:3.12")
+    agent, base = base_image(base or "python:3.13")
     arguments = {
         "base": base,
         "index": os.environ.get("PIP_EXTRA_INDEX_URL", ""),

@@ -19,7 +19,7 @@ import time as real_time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 __all__ = [
     "OnFailure", "ThreadFailure", "describe_failure", "end_training", "end_training_unless", "failures", "follow", "futures",
@@ -28,7 +28,6 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 OnFailure = Callable[[BaseException], object]
 
 _modules: dict[str, Any] = {"time": real_time, "threading": real_threading, "futures": concurrent.futures}
@@ -106,7 +105,9 @@ def start_thread(
     return thread
 
 
-def in_background(call: Callable[..., T], *arguments: Any, name: str = "") -> "concurrent.futures.Future[T]":
+def in_background[T](
+    call: Callable[..., T], *arguments: Any, name: str = ""
+) -> "concurrent.futures.Future[T]":
     """Run a blocking call in a thread. Unlike an executor's thread, one that waits for a dead peer cannot block the exit."""
     future: concurrent.futures.Future[T] = concurrent.futures.Future()
 
@@ -117,7 +118,7 @@ def in_background(call: Callable[..., T], *arguments: Any, name: str = "") -> "c
     return future
 
 
-def follow(name: str, future: T, *, on_failure: OnFailure) -> T:
+def follow[T](name: str, future: T, *, on_failure: OnFailure) -> T:
     """Call ``on_failure`` if an executor's future or an asyncio task ends with an exception. Return ``future``."""
 
     def check(done: Any) -> None:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from tests.exhaustive.exchange.simulation import FP32, LOSSY, USUAL_S, Simulation
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
@@ -124,10 +124,6 @@ class Runnable(Protocol):
     def run(self, note: Callable[[str], None] = ...) -> object: ...
 
 
-R = TypeVar("R", bound=Runnable)
-S = TypeVar("S", bound=Any)  # a dataclass with islands, fragments, overlap and slots
-
-
 def error_of(schedule: Runnable) -> Exception | None:
     try:
         schedule.run()
@@ -145,7 +141,7 @@ def smaller(schedule: Schedule) -> Iterator[Schedule]:
     yield from less_of(schedule, 2)
 
 
-def less_of(schedule: S, least_islands: int) -> Iterator[S]:
+def less_of[S: Any](schedule: S, least_islands: int) -> Iterator[S]:
     """With one island, fragment, slot of overlap or slot less."""
     if schedule.islands > least_islands:
         yield replace(schedule, islands=schedule.islands - 1)
@@ -158,7 +154,7 @@ def less_of(schedule: S, least_islands: int) -> Iterator[S]:
         yield replace(schedule, slots=schedule.slots - 1)
 
 
-def shrunk(schedule: R, seconds: float = 60.0, less: Callable[[R], Iterator[R]] = smaller) -> R:  # type: ignore[assignment]
+def shrunk[R: Runnable](schedule: R, seconds: float = 60.0, less: Callable[[R], Iterator[R]] = smaller) -> R:  # type: ignore[assignment]
     """A schedule that fails as well, none of which ``less`` makes of it does; or as far as that goes in the time."""
     end = time.monotonic() + seconds
     candidates = less(schedule)
@@ -171,7 +167,7 @@ def shrunk(schedule: R, seconds: float = 60.0, less: Callable[[R], Iterator[R]] 
     return schedule
 
 
-def explain(schedule: R, less: Callable[[R], Iterator[R]] = smaller) -> str:  # type: ignore[assignment]
+def explain[R: Runnable](schedule: R, less: Callable[[R], Iterator[R]] = smaller) -> str:  # type: ignore[assignment]
     """The smallest schedule found that fails like it, and its faults in words."""
     small = shrunk(schedule, less=less)
     happened: list[str] = []

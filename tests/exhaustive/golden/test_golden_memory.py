@@ -122,7 +122,7 @@ def test_a_failed_slot_changes_nothing_and_the_next_window_is_longer(tmp_path):
 
 
 def test_weights_do_not_depend_on_how_python_adds_up_floats():
-    # sum() compensates from Python 3.12 on and does not before, and islands need not run the same Python.
+    # The rounding of sum() has changed between versions, and islands need not run the same Python.
     counts = [(4, 16), (6, 16), (1, 16)]
     raw = [tokens * tokens / steps for steps, tokens in counts]
     assert raw[0] + raw[1] + raw[2] != math.fsum(raw), (

@@ -79,8 +79,8 @@ def test_an_object_s_name_cannot_lead_out_of_the_spool(name):
             "mirror --at site rclone:store:bucket/a spool",
             "1.57 or newer",
         ),
-        ("python3.6", "exit 1", "build-env wheels wheels", "older than Python 3.11"),
-        ("python3.6", "exit 1", "build-env here", "older than Python 3.11"),
+        ("python3.6", "exit 1", "build-env wheels wheels", "older than Python 3.13"),
+        ("python3.6", "exit 1", "build-env here", "older than Python 3.13"),
     ],
 )
 def test_a_program_that_is_too_old_is_refused_at_once(
@@ -100,7 +100,7 @@ def test_a_program_that_is_too_old_is_refused_at_once(
     [
         ("centre's.sif", "localimage", "{}/centre's.sif"),
         ("rocm/pytorch:latest", "docker", "rocm/pytorch:latest"),
-        ("docker://python:3.12", "docker", "python:3.12"),
+        ("docker://python:3.13", "docker", "python:3.13"),
     ],
 )
 def test_singularity_builds_on_a_file_or_on_an_image_of_a_registry(

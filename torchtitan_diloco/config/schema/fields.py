@@ -6,13 +6,11 @@ from collections.abc import Iterator
 from dataclasses import MISSING, asdict, dataclass, fields, is_dataclass, replace
 from functools import cache
 from operator import attrgetter
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.outer.registry import OPTION_TABLES, is_option
-
-Marker = TypeVar("Marker")
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +94,7 @@ def entry_tables() -> list[type]:
     return [kind.item.table for kind in keys().values() if kind.item and kind.item.table]
 
 
-def declared(marker: type[Marker], table: type = RunConfig) -> dict[str, Marker]:
+def declared[Marker](marker: type[Marker], table: type = RunConfig) -> dict[str, Marker]:
     """Return the fields' annotations of one class, such as their ranges, by dotted key or section and in schema order."""
     found = {}
     for name, kind in kinds(table).items():

@@ -413,7 +413,7 @@ def _parts(job: _Job, tokenizer: CorpusTokenizer, groups: Sequence[Group], work:
 
 def _documents_of_parts(
     job: _Job, parts: Parts, workers: int, assembly: Assembly | None
-) -> Generator[tuple[int, list[Tokens]], None, None]:
+) -> Generator[tuple[int, list[Tokens]]]:
     if reused := min(len(parts.names), parts.found + (assembly.packed if assembly else 0)):
         job.report(f"resuming: {reused} of {len(parts.names)} parts are already tokenized")
     yield from (assembly or parts).documents(workers)

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -35,8 +35,6 @@ _MASK = (1 << 64) - 1
 _GOLDEN = 0x9E3779B97F4A7C15
 _MUL1 = 0xBF58476D1CE4E5B9
 _MUL2 = 0x94D049BB133111EB
-
-K = TypeVar("K")
 
 
 class Part(NamedTuple):
@@ -274,7 +272,7 @@ def _mix_array(values: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
     return values ^ (values >> np.uint64(31))
 
 
-def shares_of(weights: Mapping[K, float]) -> dict[K, float]:
+def shares_of[K](weights: Mapping[K, float]) -> dict[K, float]:
     """Normalize the weights of an island's sources. A source of weight 0 is read only where there is nothing else."""
     if not any(weights.values()):
         weights = dict.fromkeys(weights, 1.0)

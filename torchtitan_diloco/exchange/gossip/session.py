@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -21,8 +21,6 @@ from torchtitan_diloco.net.inbox import UNORDERED, Status
 from torchtitan_diloco.outer.codec.codec import Codec
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.util.runtime import threading, time
-
-T = TypeVar("T")
 
 MESSAGE_VALUES = 1 << 19  # 2 MiB of float32
 POLL_S = 0.25
@@ -98,7 +96,7 @@ class Channel:
                 self.drop(peer, "no message within transport.exchange_timeout_s")
         return None
 
-    def in_parallel(self, work: Callable[[T], None], items: Iterable[T]) -> None:
+    def in_parallel[T](self, work: Callable[[T], None], items: Iterable[T]) -> None:
         """Process the items in order, ``streams`` at a time. This bounds the undelivered messages."""
         with ThreadPoolExecutor(self.mailbox.streams, thread_name_prefix="gossip") as pool:
             list(pool.map(work, items))
@@ -106,7 +104,7 @@ class Channel:
     def _put(self, peer: int, topic: str, data: bytes) -> None:
         self._retry(self.mailbox.put, peer, topic, data)
 
-    def _retry(self, request: Callable[..., T], peer: int, topic: str, argument: object) -> T | None:
+    def _retry[T](self, request: Callable[..., T], peer: int, topic: str, argument: object) -> T | None:
         for delay_s in RETRY_DELAYS_S:
             if delay_s:
                 time.sleep(delay_s)

@@ -3,7 +3,6 @@
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -46,7 +45,6 @@ from torchtitan_diloco.util.schema import convert
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 RETRY_S = 0.1
 ASK_AGAIN_S = 0.5  # while the hub has nothing new
@@ -161,7 +159,7 @@ class Session:
         self._step_s = step_s
         return self._fastest
 
-    def retry(self, call: Callable[[], T], deadline: Deadline | None) -> T:
+    def retry[T](self, call: Callable[[], T], deadline: Deadline | None) -> T:
         """Retry with backoff until success or ``deadline``. Slot threads pass no deadline and retry indefinitely.
 
         Raises Resumable, LineageSuperseded after a rollback, and UserError as ``RetryPolicy`` does.

@@ -9,7 +9,7 @@ import ssl
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import uvicorn
 from starlette.requests import Request
@@ -45,8 +45,6 @@ SPOOL = "spool"
 """Peer address of spool messages, which are authenticated individually (see ``Access.proves``)."""
 READERS = frozenset({READER, OPERATOR})
 OPERATORS = frozenset({OPERATOR})
-
-T = TypeVar("T")
 
 
 class Access:
@@ -168,7 +166,7 @@ def challenge_route(access: Access, headers: Callable[[], Mapping[str, str]] = d
     return Route(PROOF_ROUTE, answer)
 
 
-class WatchedFiles(Generic[T]):
+class WatchedFiles[T]:
     """Whenever the files have changed, calls ``read`` in a thread and ``apply`` in the event loop.
 
     If either fails, the previous version stays in use.

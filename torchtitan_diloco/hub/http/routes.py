@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -66,7 +66,6 @@ SHOWN_SLOTS = 10  # finalized slots in the status
 # Enough threads that disk reads do not delay the other chunks.
 _readers = ThreadPoolExecutor(32, thread_name_prefix="chunk")
 
-T = TypeVar("T")
 Handler = Callable[[Request], Awaitable[Response]]
 
 
@@ -214,7 +213,7 @@ class Service:
         response.headers[EPOCH] = str(self.hub.run.store.epoch)
         return response
 
-    async def _parse(self, request: Request, parse: Callable[[dict[str, Any]], T], what: str) -> T:
+    async def _parse[T](self, request: Request, parse: Callable[[dict[str, Any]], T], what: str) -> T:
         """Read and check the request's JSON body. Raises RequestError."""
         data = parse_message(await body_of(request, MESSAGE_LIMIT))
         try:
@@ -273,7 +272,9 @@ class Service:
         self._spawn(self.hub.run.store.writes.flushed)  # stop on a failed write even if no island asks
         await self._changed()
 
-    async def _long_poll(self, request: Request, look: Callable[[], T], is_news: Callable[[T], object]) -> T:
+    async def _long_poll[T](
+        self, request: Request, look: Callable[[], T], is_news: Callable[[T], object]
+    ) -> T:
         """Call ``look`` after every change, until its result is news or the request's wait has passed."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + min(query(request, "wait"), LONGEST_POLL_S)

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from starlette.applications import Starlette
@@ -55,7 +55,6 @@ FENCED = 412
 ANSWER_S = 10.0  # long-poll timeout, after which the coordinator repeats the request
 REMEMBERED = 64  # results retained for repeated requests
 
-T = TypeVar("T")
 Handler = Callable[[Request], Awaitable[Response]]
 
 
@@ -383,7 +382,7 @@ class WorkerService:
         )
         return {"bytes": size, "hash": known}
 
-    async def _on_disk(self, call: Callable[..., T], *arguments: Any) -> T:
+    async def _on_disk[T](self, call: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._disk, call, *arguments)
 
 

@@ -8,12 +8,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from types import FrameType
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import Any, Literal
 
 from torchtitan_diloco.util.process import die_with_parent
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 Phase = Literal[
     "start-up",
@@ -90,7 +87,7 @@ class DrainFlag:
         finally:
             self.doing = before
 
-    def watch(self, call: Callable[P, T], phase: Phase) -> Callable[P, T]:
+    def watch[**P, T](self, call: Callable[P, T], phase: Phase) -> Callable[P, T]:
         """Wrap a callable so that the given phase is set while it runs."""
 
         @wraps(call)

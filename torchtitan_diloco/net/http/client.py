@@ -334,7 +334,7 @@ class HubAuth(httpx.Auth):
         self._urls = [url.rstrip("/") for url in urls]
         self._proven: dict[str, str] = {}  # address -> token
 
-    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
+    def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response]:
         token = self._token_file.token
         url = self._hub_of(request.url)
         if url and self._proven.get(url) != token:

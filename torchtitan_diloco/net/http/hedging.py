@@ -4,7 +4,6 @@ import contextlib
 import queue
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from typing import Generic, TypeVar
 
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.util.runtime import in_background
@@ -12,11 +11,8 @@ from torchtitan_diloco.util.runtime import in_background
 LINES = 4
 AFTER_S = 0.15
 
-Line = TypeVar("Line")
-Answer = TypeVar("Answer")
 
-
-class Hedge(Generic[Line]):
+class Hedge[Line]:
     """Hedged requests (Dean and Barroso, The Tail at Scale, 2013).
 
     A saturated link loses packets, and each repeated loss doubles TCP's retransmission timeout, soon to seconds. Another
@@ -34,7 +30,7 @@ class Hedge(Generic[Line]):
             self._idle.put(line)
         self._lines = self._idle.qsize()
 
-    def ask(self, question: Callable[[Line], Answer]) -> Answer:
+    def ask[Answer](self, question: Callable[[Line], Answer]) -> Answer:
         """Return the first response. ``question`` must be idempotent and have its own timeout.
 
         Raises Unreachable if all attempts do, of which there are at most as many as connections.
@@ -59,7 +55,7 @@ class Hedge(Generic[Line]):
             if not isinstance(answer.exception(), Unreachable) or not asked:
                 return answer.result()
 
-    def _once(self, question: Callable[[Line], Answer], line: Line) -> Answer:
+    def _once[Answer](self, question: Callable[[Line], Answer], line: Line) -> Answer:
         try:
             return question(line)
         finally:

@@ -17,7 +17,6 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import reduce
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -57,8 +56,6 @@ PROCESSES = 4
 
 MOST_LOGS = 4
 """The earlier logs that are kept apart. A late report from one of them, or its return from a backup, counts only once."""
-
-T = TypeVar("T")
 
 
 class NotARun(UserError):
@@ -260,7 +257,7 @@ def _save(path: Path, content: msgspec.Struct) -> None:
     write_whole(path, [msgspec.json.encode(content)])
 
 
-def _load(path: Path, kind: type[T]) -> T | None:
+def _load[T](path: Path, kind: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
     except (FileNotFoundError, NotADirectoryError):
@@ -420,7 +417,7 @@ def _sample_after(before: Totals, own: Sample) -> Sample:
     return replace(own, t=before.t + own.t, tokens=tokens, bytes_sent=before.bytes_sent + own.bytes_sent)
 
 
-def _series(items: Sequence[T]) -> Series[T]:
+def _series[T](items: Sequence[T]) -> Series[T]:
     series: Series[T] = Series()
     for item in items:
         series.add(item, 4 * POINTS)

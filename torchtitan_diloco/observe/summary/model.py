@@ -5,7 +5,7 @@ Times are seconds since the island's first event unless stated otherwise, so the
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from typing import Annotated, Generic, TypeVar
+from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
@@ -44,13 +44,12 @@ CAUSES = {
 }
 """Cause of lost time -> its state on the timeline."""
 
-T = TypeVar("T")
 
 BUCKETS = 256
 """Limit on the buckets of a `Timeline`."""
 
 
-class Series(Struct, Generic[T]):
+class Series[T](Struct):
     """A time series of bounded size, which halves its resolution when it is full.
 
     It has every ``stride``-th item, and always the latest. ``due`` counts the items until the next one that is kept.

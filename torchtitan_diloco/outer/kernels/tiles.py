@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from functools import cache
 from itertools import accumulate
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import torch
 
@@ -30,8 +30,6 @@ cores with 1 MB of second-level cache each, 32 MB of third).
 Job = tuple[slice, Callable[[], None]]
 """A range of a tensor, and the function that computes its values on any thread."""
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 MIN_SPREAD_VALUES = 1 << 19
 """Number of values below which starting threads costs more than it saves."""
@@ -147,7 +145,9 @@ def whole(values: Values) -> torch.Tensor:
     return out
 
 
-def spread(function: Callable[[Item], Result], items: Sequence[Item], numel: int) -> list[Result]:
+def spread[Item, Result](
+    function: Callable[[Item], Result], items: Sequence[Item], numel: int
+) -> list[Result]:
     """Return ``function`` of each item, computed on as many threads as torch has. The items cover ``numel`` values.
 
     Items start in order. After an error no further one starts, and the error is raised when the others have ended.

@@ -17,7 +17,7 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -35,8 +35,6 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, we
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes
 from torchtitan_diloco.outer.slots import EXP_AVG_SQ, MOMENTS, MomentSchedule
-
-T = TypeVar("T")
 
 HEADER = struct.Struct("<q5dB15x")
 """The slot, the slice's ``ConsensusSums`` and a bit for each chosen moment, padded to a cache line."""
@@ -378,7 +376,7 @@ def _average_moment(
     return total.sqrt_() if name == EXP_AVG_SQ else total
 
 
-def run_in_order(jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> Iterator[T]:
+def run_in_order[T](jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> Iterator[T]:
     """Run (bytes needed, function) pairs on as many threads as torch has, and yield the results in order.
 
     The jobs whose results have not been consumed need at most ``memory`` together. A larger job runs alone.

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED, Registry, import_plugin, require_dataclass
@@ -56,7 +56,6 @@ class OuterContext:
 
 
 StepFunction = Callable[["Tensor", "Tensor", dict[str, "Tensor"], OuterContext], None]
-Step = TypeVar("Step", bound=StepFunction)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -85,7 +84,7 @@ class OptimizerEntry:
 _OPTIMIZERS: Registry[OptimizerEntry] = Registry(OUTER, "known outer optimizer")
 
 
-def register_outer_optimizer(
+def register_outer_optimizer[Step: StepFunction](
     name: str, *, options: type | None = None, state: Sequence[str] = (), whole_tensors: bool = False
 ) -> Callable[[Step], Step]:
     """Decorator: make ``step(weights, delta, state, context)`` selectable as ``[semi_sync.outer] name = "<name>"``.

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -26,8 +26,6 @@ FIRST_WEIGHTS = 0.25
 
 The loss of initial weights falls even at a ruinous learning rate, and a wrong rejection by the norm ends no island.
 """
-
-Result = TypeVar("Result", bound=SlotResult)
 
 
 class Stored(msgspec.Struct):
@@ -149,7 +147,7 @@ class DeltaGuard:
             self._unreported = verdict.outlier
         self._announce(index, slot, verdict.outlier, rejected=verdict.is_rejected)
 
-    def with_withheld(self, outcome: Result) -> Result:
+    def with_withheld[Result: SlotResult](self, outcome: Result) -> Result:
         """Add a risen loss to the outcome of the first slot that lacks the island's progress, for its ``round`` event."""
         why = self._unreported
         self._unreported = ""

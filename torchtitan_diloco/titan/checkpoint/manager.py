@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -68,7 +68,6 @@ from torchtitan_diloco.util.runtime import follow, report_only
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 OUTER = "outer"
 """Name of the outer state, alongside TorchTitan's state names."""
@@ -466,7 +465,7 @@ class IslandCheckpointManager(WarmStart):
             self._step = step
             self._saved = (0, 0)
 
-    def _on_rank_zero(self, call: Callable[[Path], T]) -> T | None:
+    def _on_rank_zero[T](self, call: Callable[[Path], T]) -> T | None:
         """Return ``call(run folder)`` on all ranks, or None without a trace. Raises UserError on all ranks."""
         result: T | UserError | None = None
         if self._ranks.rank == 0 and self.trace is not None and self.trace.folder is not None:

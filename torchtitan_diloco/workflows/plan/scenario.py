@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.reader import for_island
@@ -27,8 +27,6 @@ from torchtitan_diloco.util.versions import V04
 from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.model_size import known_shape, parameters_and_flops, tensor_shapes
 from torchtitan_diloco.workflows.plan.resources import DTYPE_BYTES
-
-T = TypeVar("T")
 
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
@@ -289,7 +287,7 @@ def _hardware(job: Job) -> tuple[str, int, int, int]:
     return job.profile.name, job.nodes, job.ranks, tokens_per_step(job)
 
 
-def per_island(values: Sequence[T], count: int, option: str) -> Sequence[T]:
+def per_island[T](values: Sequence[T], count: int, option: str) -> Sequence[T]:
     """Return a value for each island. Raises UserError unless ``option`` gave one for all, or one for each."""
     if len(values) not in (1, count):
         raise UserError(

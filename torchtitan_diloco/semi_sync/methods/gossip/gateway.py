@@ -4,7 +4,6 @@ import logging
 import math
 from collections.abc import Callable
 from concurrent.futures import wait
-from typing import TypeVar
 
 from torchtitan_diloco.config.run_defaults import DefaultsSource
 from torchtitan_diloco.errors import HubUnavailable, OtherDefaults, Resumable, UserError
@@ -24,7 +23,6 @@ from torchtitan_diloco.util.runtime import in_background, time
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 POLL_S = 0.02
 RETRY_S = 0.5
@@ -284,7 +282,7 @@ class Gateway:
         self.connected = True
         self.mailbox.start_thread("gossip-serve", serve_state, self.mailbox, state.snapshot)
 
-    def run(
+    def run[T](
         self, work: Callable[[], T], what: str, phase: Phase = "offer", *, is_download: bool = False
     ) -> T:
         """Run ``work`` on the gateway, and return its small result or raise its error on all ranks.

@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Test a plain installation on the Python of .python-version, which has the hub but no TorchFT. Needs .venv from test.sh.
+#   test_newest_python.sh         a run through a hub, the data, and the stored formats
+#   test_newest_python.sh ARGS    one pytest run with ARGS
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+. scripts/test_env.sh
+
+venv=.venv-latest/newest-python
+[ -x .venv/bin/uv ] || .venv/bin/python -m pip install -q uv
+[ -x $venv/bin/python ] || .venv/bin/uv venv -q --python "$(cat .python-version)" $venv
+# Without the extras, because transformers would hold tokenizers back.
+.venv/bin/uv pip install -q --python $venv -c constraints.txt -e . greenlet hypothesis pytest pytest-timeout pytest-xdist
+install_gc_hook $venv
+
+[ "$#" -gt 0 ] || set -- -n "$DILOCO_TEST_WORKERS" --dist loadfile \
+    tests/integration/test_smoke_hub.py \
+    tests/unit/data/test_{encoding,light_tokenizer,loader,prepare}.py \
+    tests/unit/compat/test_released_formats.py
+exec $venv/bin/python -m pytest --tiers quick,ci "$@"
