@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Test a plain installation on the Python of .python-version, which has the hub but no TorchFT. Needs .venv from test.sh.
+# Test on the Python of .python-version, which has the hub but no TorchFT. Needs .venv from test.sh.
 #   test_newest_python.sh         a run through a hub, the data, and the stored formats
 #   test_newest_python.sh ARGS    one pytest run with ARGS
 set -euo pipefail
@@ -9,8 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 venv=.venv-latest/newest-python
 [ -x .venv/bin/uv ] || .venv/bin/python -m pip install -q uv
 [ -x $venv/bin/python ] || .venv/bin/uv venv -q --python "$(cat .python-version)" $venv
-# Without the extras, because transformers would hold tokenizers back.
-.venv/bin/uv pip install -q --python $venv -c constraints.txt -e . greenlet hypothesis pytest pytest-timeout pytest-xdist
+.venv/bin/uv pip install -q --python $venv -c constraints.txt -e ".[dev]"
 install_gc_hook $venv
 
 [ "$#" -gt 0 ] || set -- -n "$DILOCO_TEST_WORKERS" --dist loadfile \
