@@ -66,6 +66,7 @@ def islands(
                 "--debug.pace_step_seconds",
                 "0.25",
                 "--debug.dump_sends",
+                "--job.edition=1",  # the fixed outer step and the common start, which the tests' figures assume
             )
             started.append(HandStarted(cwd, write_config(cwd, corpus), *arguments, ranks=ranks))
             stack.callback(started[-1].stop)
@@ -252,13 +253,13 @@ def test_an_island_whose_peers_never_join_reports_that_it_only_waited(
     tmp_path: Path, corpus: Path, lighthouse: str
 ) -> None:
     """The job chain needs this: it stops after several jobs fail to save a checkpoint through their own fault."""
-    settings = ("--lighthouse.address", lighthouse, "--lighthouse.patience_s", "1")
+    settings = ("--lighthouse.address", lighthouse, "--lighthouse.patience_s", "1", "--island.id", "1")
     one = HandStarted(tmp_path, write_config(tmp_path, corpus), *settings, name="early")
     try:
         assert one.end() == 0, one.output
     finally:
         one.stop()
-    state = one.state(0)
+    state = one.state(1)
     assert (state["state"], state["phase"]) == ("resume", "membership wait")
     assert (
         event_schema.state_problems(state) == [] and "waited 1 s (lighthouse.patience_s)" in state["reason"]
@@ -296,22 +297,14 @@ def test_islands_with_different_corpora_refuse_to_train_together_naming_the_mani
         while all(one.process.poll() is None for one in started) and time.monotonic() < deadline:
             time.sleep(0.1)
         for island, one in enumerate(started):
-            for trainer in one.trainers(
-                island
-            ):  # the other island keeps waiting for a peer to bootstrap the run
+            for trainer in one.trainers(island):  # island 0 has started the run alone
                 trainer.terminate()
             one.end()
-        states = [one.state(island) for island, one in enumerate(started)]
-    digests = [
-        json.loads((data / "manifest.json").read_text())["digest"] for data in (corpus, tmp_path / "other")
-    ]
-    fatal = [state for state in states if state["state"] == "fatal"]
-    assert fatal
-    for state in fatal:
-        assert "must agree on data.manifest: " in state["reason"]
-        assert all(digest in state["reason"] for digest in digests)
-    # The other island may only have seen its peer leave. It has not trained either, and can be restarted.
-    assert {state["state"] for state in states} <= {"fatal", "resume"}
-    for island, one in enumerate(started):
-        assert one.events(island, "inner") == []
+        first, second = (one.state(island) for island, one in enumerate(started))
+    assert first["state"] in ("resume", "done") and second["state"] == "fatal"
+    assert "must agree on data.manifest: " in second["reason"]
+    assert f"input bytes: {text.stat().st_size} here" in second["reason"]
+    assert started[1].events(1, "inner") == []
+    assert all(event["participants"] == [0] for event in started[0].events(0, "round"))
+    for one in started:
         assert traces_of_ours(one.output) == []

@@ -163,7 +163,10 @@ def test_events_and_logs_of_a_drained_run_are_clean(parts: tuple[LocalRun, list[
             (drain,) = [event for event in events if event["event"] == "drain"]
             saved = [Path(event["path"]).name for event in events if event["event"] == "checkpoint"]
             assert saved[-1] == f"step-{drain['step']}" and drain["reason"] == "SIGTERM"
-            after = [e for e in events[events.index(drain) :] if e["event"] not in ("account", "round")]
+            # The write of a periodic checkpoint may end at any time.
+            periodic = ("checkpoint", "milestone") if drain["step"] % 10 == 0 else ()
+            ignored = ("account", "round", *periodic)
+            after = [e for e in events[events.index(drain) :] if e["event"] not in ignored]
             # The island leaves first, so that peers do not wait for its save (which is skipped if it has just saved).
             assert [e["event"] for e in after] in (["drain", "leave", "checkpoint"], ["drain", "leave"])
             assert after[1]["reason"] == "drain"
