@@ -360,8 +360,10 @@ class Transport(ABC):
         """Whether outcomes may be delayed because the coordinator is unreachable or awaiting islands. Takes no lock."""
         return False
 
-    is_prompt = True
-    """Whether a message takes seconds at most. Through a spool, it can take minutes."""
+    @property
+    def is_prompt(self) -> bool:
+        """Whether the messages of all islands take seconds at most. Through a spool, they can take minutes."""
+        return True
 
     activity: Activity | None = None
     """What peers learn about this island's training loop. Set before ``join``, unless the run waits for every result."""

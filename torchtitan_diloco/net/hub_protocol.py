@@ -220,7 +220,7 @@ class Alive(Body, frozen=True, omit_defaults=False):
     ``amend --lr-scale`` that waits at the hub, by its id. It is None until a spool has brought the hub's answer.
 
     A heartbeat with an ``activity`` also gets ``stalled_s``, the longest stall of an island that the oldest open slot
-    awaits, and the members' latest ``outage``.
+    awaits, the members' latest ``outage``, and whether a live member uses a spool (``has_spools``).
     """
 
     member: bool
@@ -229,6 +229,7 @@ class Alive(Body, frozen=True, omit_defaults=False):
     lr_scales: dict[str, float] | None = {}
     stalled_s: float | msgspec.UnsetType = msgspec.UNSET
     outage: Outage | msgspec.UnsetType = msgspec.UNSET
+    has_spools: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Announcement(Body, frozen=True):

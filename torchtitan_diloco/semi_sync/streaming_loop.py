@@ -237,7 +237,7 @@ class StreamingLoop:
         is_carrying = 1 < since_empty <= len(loop.fragments)
         if not (loop.trains_through_faults and is_late) or loop.is_final(slot) or is_carrying:
             return False
-        # Where an empty slot takes minutes, the outage's steps are merged first.
+        # An empty slot can take minutes with a spool, whose island does not skip ahead and may be given the samples.
         return self._calls.ask(lambda gateway: gateway.transport.is_prompt)
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True) -> Verdict:

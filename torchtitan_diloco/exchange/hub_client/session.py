@@ -70,7 +70,7 @@ class Session:
         is_in_outage: Returns whether the hub is away, and ``island.offline_timeout_s`` limits the wait for it.
         found_after_s: ``island.found_after_s``.
         requested_scales, activity: See ``Transport``.
-        outage: That in the hub's latest reply.
+        outage, has_spools: Those in the hub's latest reply.
     """
 
     def __init__(
@@ -88,6 +88,7 @@ class Session:
         self.requested_scales: dict[str, float] | None = None
         self.activity: Activity | None = None
         self.outage = Outage()
+        self.has_spools = False
         self._stalled_s = 0.0
         self._joining = threading.RLock()
         self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
@@ -348,6 +349,7 @@ class Session:
         self.requested_scales = answer.lr_scales
         self._stalled_s = answer.stalled_s or 0.0
         self.outage = answer.outage or Outage()
+        self.has_spools = bool(answer.has_spools)
         return answer
 
     def is_stuck(self, waited_s: float) -> bool:

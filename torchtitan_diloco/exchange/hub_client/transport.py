@@ -82,7 +82,6 @@ class HubTransport(DecoupledTransport):
     ) -> None:
         self._config = transport
         self._island = island.id
-        self.is_prompt = not transport.traits.hub_files
         self._require_address()
         if island.offline_timeout_s is not None:
             self.offline_timeout_s = island.offline_timeout_s
@@ -128,7 +127,7 @@ class HubTransport(DecoupledTransport):
         self._was_member = hello.incarnation.endswith("+")  # "+" marks a rejoin
         self._may_idle = self._has_own_offline_timeout and not hello.finished
         self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
-        self._session.activity = self.activity if self.is_prompt else None
+        self._session.activity = None if self._config.traits.hub_files else self.activity
         self._connection.link = self.connect(hello)
         early = self.early_download.hand_over(self._connection.pause) if self.early_download else None
         try:
@@ -190,6 +189,10 @@ class HubTransport(DecoupledTransport):
     @property
     def is_cut_off(self) -> bool:
         return self._session.is_cut_off
+
+    @property
+    def is_prompt(self) -> bool:
+        return not (self._config.traits.hub_files or self._session.has_spools)
 
     def is_stuck(self, waited_s: float) -> bool:
         return self._session.is_stuck(waited_s)

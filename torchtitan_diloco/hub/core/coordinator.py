@@ -217,7 +217,10 @@ class Hub:
         reply = Alive(entry.phase is Phase.MEMBER, self.is_recovering, fastest or UNSET, scales)
         if activity and self.run.state and isinstance(self.policy, BarrierRounds):
             outage = self.membership.outage(self.run.state.slot)
-            reply = structs.replace(reply, stalled_s=self.policy.stalled_s(), outage=outage)
+            has_spools = any(each.lease_s is not None for each in self.membership.alive())
+            reply = structs.replace(
+                reply, stalled_s=self.policy.stalled_s(), outage=outage, has_spools=has_spools
+            )
         return reply.to_json()
 
     def leave(self, member: Member, reason: str) -> None:
