@@ -70,6 +70,7 @@ DEFAULT_REGRESSIONS = (
     3410,  # a job that has missed a raise of the budget ends after the others have spent the raised one
     3492,  # the budget is spent while the slots are an interval behind the steps
     3859,  # a frozen island commits the first slot after the others have saved later ones
+    4386,  # a job that was frozen before it started the run wakes after its successor has done so
 )
 
 

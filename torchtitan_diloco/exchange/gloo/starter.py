@@ -141,6 +141,7 @@ class Starter:
         self._answered_at = time.monotonic()
         self._overtakings = Overtakings(hello.folder)
         self._why_stopped = ""
+        self._successor_seen_at: float | None = None
         self._missed = MissedRollbacks(hello.folder, hello.checkpoints)
 
     def begin(self, state: OuterState) -> None:
@@ -250,6 +251,8 @@ class Starter:
         decision = decide(facts)
         if is_overdue:
             return decision
+        if decision.action is Action.FOUND and self._may_have_successor():
+            return Decision(Action.WAIT, "a later job of this island, which has started the run meanwhile")
         if decision.action is Action.WAIT and self._why_stopped:
             decision = decision._replace(why=f"{decision.why}; {self._why_stopped}")
         # A launcher restarts the finished islands too, and they serve the final state.
@@ -257,6 +260,18 @@ class Starter:
             decision = decide(replace(facts, marks=()))
         # An island that has just left has marked its progress, or the end.
         return decision if are_marks_current or decision.action is Action.WAIT else UNREAD
+
+    def _may_have_successor(self) -> bool:
+        """Whether this job may have been frozen while a later one started the run, which a new run would then replace.
+
+        Such a job soon finds its folder's lease taken. The doubt lapses, because this node's clock may just be behind.
+        """
+        hello = self._hello
+        if not any(mark.island == hello.island and mark.began > hello.started for mark in self._marks or ()):
+            return False
+        if self._successor_seen_at is None:
+            self._successor_seen_at = time.monotonic()
+        return time.monotonic() < self._successor_seen_at + self._membership.hold_s
 
     def start(self, decision: Decision, state: OuterState) -> None:
         """Make this island the run's only member, unless it is that already."""
