@@ -59,8 +59,9 @@ def test_islands_with_different_numbers_of_steps_between_slots_share_slots_and_l
         rates[0][1 + (step - 1) // 2] for step in range(1, 11)
     ]
     for island in (0, 1):
-        # tokens^2 / steps, with twice the tokens in twice the steps.
-        assert all(e["weights"] == [1 / 3, 2 / 3] for e in run.events(island, "round"))
+        # By default, twice the tokens weigh sqrt(2) times as much.
+        weights = pytest.approx([1 / (1 + 2**0.5), 2**0.5 / (1 + 2**0.5)])
+        assert all(e["weights"] == weights for e in run.events(island, "round"))
     assert run.state(1)["state"] == "done" and run.state(1)["step"] == 20
 
 
