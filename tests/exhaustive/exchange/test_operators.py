@@ -71,6 +71,7 @@ DEFAULT_REGRESSIONS = (
     3492,  # the budget is spent while the slots are an interval behind the steps
     3859,  # a frozen island commits the first slot after the others have saved later ones
     4386,  # a job that was frozen before it started the run wakes after its successor has done so
+    4531,  # a finished run is rolled back to its final checkpoint, whose step an outage has put past the budget's end
 )
 
 

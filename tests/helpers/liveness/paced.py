@@ -22,6 +22,7 @@ class PacedCampaign(Campaign):
 
     def __init__(self, stack, folder, rng, islands, tokens, shape=None, **lighthouse):
         super().__init__(stack, folder, rng, 0, tokens, **lighthouse)
+        self._checked_ends = set()
         shape = shape or dict(zip(("fragments", "overlap"), rng.choice(SHAPES), strict=True))
         self.config = self.configure(replace(self.config, num_islands=islands, **{"keep_pace": True} | shape))
         self.log = [f"{islands} islands, {shape}"]
@@ -92,10 +93,14 @@ class PacedCampaign(Campaign):
     def require_final_model(self):
         """Also require that the finished sites' accounts are exact, and that their schedules have ended."""
         super().require_final_model()
+        ends = set()
         for site in self.finished_sites():
             method = site.method
             # An island that joins or is rolled back just before a budget's end takes a step number before that end is known.
-            assert method.last_step() <= site.step <= self.latest_end(site) + self.config.sync_every
+            # A later job that is rolled back to a final checkpoint no longer knows the outage that explains its step.
+            if (end := (method.last_step(), site.step)) not in self._checked_ends:
+                assert method.last_step() <= site.step <= self.latest_end(site) + self.config.sync_every
+                ends.add(end)
             assert method.schedule_step(site.step) >= 0.95 * site.steps
             counts = method.loop.token_account.counts()
             assert (
@@ -110,3 +115,4 @@ class PacedCampaign(Campaign):
                 assert error <= self.account_error(site, index), (
                     f"island {site.island.id} miscounts {error} tokens"
                 )
+        self._checked_ends |= ends
