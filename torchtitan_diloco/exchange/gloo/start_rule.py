@@ -331,7 +331,9 @@ def _reopens_run(facts: Facts, marks: Sequence[Mark]) -> bool:
 
 def _wait_for_members(facts: Facts, end: Mark | None, rivals: Sequence[int] = ()) -> Decision:
     members = facts.saved.members
-    names = _names(facts, facts.awaited or rivals)
+    marks = marks_of_origin(facts.marks or (), facts.origin.began)
+    awaited = _after_handovers(facts.awaited or rivals, [m for m in marks if m.island != facts.me.island])
+    names = _names(facts, awaited)
     if end:
         goal = f"island {end.island}, which has the final model of the run that this island reopens"
         return Decision(Action.WAIT, f"{goal} (submit that site again, with the same file)")
@@ -341,12 +343,20 @@ def _wait_for_members(facts: Facts, end: Mark | None, rivals: Sequence[int] = ()
         goal = f"{names}, which left with a newer model than this island's checkpoint"
     else:
         goal = f"{names}, which may have trained on without this island"
-    if set(facts.awaited or rivals) & islands_without_data(
-        marks_of_origin(facts.marks or (), facts.origin.began)
-    ):
+    if set(awaited) & islands_without_data(marks):
         goal += "; submit a site whose data has ended once more, and it hands the model over"
     remedy = f"keep both sites' jobs queued; if that site is lost for good, see {GUIDE} on creating {facts.override}"
     return _wait(facts, goal, remedy)
+
+
+def _after_handovers(islands: Sequence[int], marks: Sequence[Mark]) -> Sequence[int]:
+    """Return the island that has trained on since the data of all these has ended, if there is one, or else them."""
+    if not islands or not set(islands) <= islands_without_data(marks):
+        return islands
+    latest = latest_marks(marks)
+    leader = max(latest.values(), key=lambda mark: mark.standing)
+    has_trained_on = all(latest[island].standing < leader.standing for island in islands)
+    return [leader.island] if has_trained_on else islands
 
 
 # ---- messages ------------------------------------------------------------------------------------------------------
