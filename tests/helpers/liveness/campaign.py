@@ -100,9 +100,10 @@ class Campaign(Stalls):
             if not before.version:
                 self.initial_tokens[index, before.lineage] = before.tokens
             after = commit(state, slot, index, advance, participants, *arguments)
-            if (index, after.lineage) not in self.commits and not is_predecessor():
-                self.contributors.update(participants)
-                self.merged_at |= dict.fromkeys(participants, self.clock.now)
+            if (index, after.lineage) not in self.commits:
+                if not is_predecessor():  # its commit is lost, unless an island that joins takes it
+                    self.contributors.update(participants)
+                    self.merged_at |= dict.fromkeys(participants, self.clock.now)
                 deltas = [offered[island, slot, before.lineage] for island in participants]
                 self.commits[index, after.lineage] = before.lineage, sum(samples for samples, _ in deltas)
                 self.rounded_away[index, after.lineage] = self._too_light(deltas)

@@ -11,7 +11,7 @@ from torch import nn
 from tests.helpers.liveness.campaign import Campaign
 from tests.helpers.liveness.ending import WholeRun
 from tests.helpers.liveness.operated import OperatedCampaign
-from tests.helpers.liveness.operated_hub import OperatedSearch
+from tests.helpers.liveness.operated_hub import LIMIT_S, OperatedSearch
 from tests.helpers.liveness.search import EPOCHS, SAMPLES
 from torchtitan_diloco.island.replica import Replica
 
@@ -71,6 +71,10 @@ class SiteLoaders:
     def runs_out(self, island):
         return island in self.lengths and island != min(self.lasting, self.config.num_islands - 1)
 
+    @property
+    def lasting_site(self):
+        return next(site for site in self.sites if not self.runs_out(site.island.id))
+
     def require_audit(self):
         """Such a loader has no ledger."""
 
@@ -94,6 +98,11 @@ class OwnCampaign(SiteLoaders, Campaign):
 class OwnOperatedCampaign(SiteLoaders, OperatedCampaign):
     coordinates = 4 * SiteLoaders.coordinates  # a loader does not go back to the batches of lost histories
 
+    def _reopen(self, sites):
+        """An operator who reopens a run at a site without data also submits one that can train."""
+        is_in_vain = all(self.runs_out(site.island.id) for site in sites)
+        super()._reopen([*sites, *([self.lasting_site] if is_in_vain else [])])
+
 
 class OwnWholeRun(SiteLoaders, WholeRun):
     @property
@@ -105,16 +114,19 @@ class OwnOperatedSearch(SiteLoaders, OperatedSearch):
     samples = 256  # about the budget
 
     def raise_budget(self, sites=None):
-        super().raise_budget(sites and [*sites, self._lasting_site])
+        super().raise_budget(sites and [*sites, self.lasting_site])
 
     def submit(self, *sites):
         """An operator who reopens a run at a site without data also submits one that can train."""
         is_in_vain = sites and all(self.runs_out(site.island.id) for site in sites)
-        super().submit(*sites, *([self._lasting_site] if is_in_vain else []))
+        super().submit(*sites, *([self.lasting_site] if is_in_vain else []))
 
-    @property
-    def _lasting_site(self):
-        return next(site for site in self.sites if not self.runs_out(site.island.id))
+    def _finish(self):
+        """A rollback can reach the hub just after the site with data has finished."""
+        self.run(LIMIT_S, lambda: not self.chains and self.state)
+        if self.undos and not self.deployment.hub.run.is_done:
+            self.submit(self.lasting_site)
+        super()._finish()
 
     def require_no_early_repeats(self):
         """These loaders have no second epoch."""

@@ -45,7 +45,9 @@ class PacedCampaign(Campaign):
         def observe_commit(state, slot, index, advance, participants, *arguments):
             after = commit(state, slot, index, advance, participants, *arguments)
             tokens = {i: offered[i, slot] for i in participants if (i, slot) in offered}
-            if not is_predecessor():
+            if is_predecessor():  # it counts in no account, and an island that joins may take it all the same
+                self.merged.setdefault((index, after.lineage), {})
+            else:
                 self.merged[index, after.lineage] = tokens | self.merged.get((index, after.lineage), {})
             return after
 
