@@ -13,7 +13,7 @@ own=$2
 mount --bind "$own/hosts" /etc/hosts
 mount -t tmpfs shm /dev/shm
 mount -t tmpfs tmp "$own/tmp"
-for shared in "$3" "$4" "$5"; do
+for shared in "$3" "$4" "$5" "$TORCHTITAN_DILOCO_TOKENS"; do
     [[ $shared == /tmp/* ]] || continue
     mkdir -p "$own$shared"
     mount --bind "$shared" "$own$shared"
