@@ -62,6 +62,7 @@ class Corrections:
         """
         loop = self._loop
         can_wait = max(step, skips_to) < loop.clock.last_step and not loop.data.idle
+        loop.loss_guard.note_lr_scale(loop.lr_scale())
         verdict = loop.loss_guard.check(step, loop.own_interval(slot), can_wait)
         if verdict.outlier and loop.session:
             loop.session.guard.risen(loop.clock.fragment_of(slot), slot, verdict)

@@ -233,6 +233,8 @@ class LossGuard:
         self._suspects_rate = False  # the probations follow a rejection at an untested learning rate
         self._excess = 0.0  # see ``_add_evidence``
         self._excess_rate = 0.0  # the learning rate at which it was measured
+        self._may_be_corrected = True  # since then, by a new job's file or by `amend --lr-scale`
+        self._lr_scale = 0.0
         self._has_blown_up = False  # in this probation; see ``BLOW_UP``
         self._is_outdated = False  # see ``outdate``
         self._fresh_steps = 0  # trained since the losses were last outdated
@@ -259,6 +261,11 @@ class LossGuard:
     def skip(self, steps: int) -> None:
         """Count steps of the run that the island skips because others are faster."""
         self._skipped += max(0, steps)
+
+    def note_lr_scale(self, scale: float) -> None:
+        """Record the factor that `amend --lr-scale` puts on the island's learning rate."""
+        self._may_be_corrected |= scale < self._lr_scale
+        self._lr_scale = scale
 
     def miss_slot(self) -> None:
         """Note that a slot has merged other islands' progress without this one's.
@@ -354,7 +361,8 @@ class LossGuard:
         # A rise at a higher learning rate is no passing spike. Weights that it ruins can relearn the loss of
         # young anchors within the wait, and their delta would still ruin those anchors.
         can_wait &= not self._is_faster()
-        if 2 * self._rates[-1] < self._excess_rate:  # the user has corrected the rate
+        # The schedule's decay is no correction: it leaves the rate as far above the other islands' as before.
+        if self._may_be_corrected and 2 * self._rates[-1] < self._excess_rate:
             self._excess = 0.0
         allowed = -math.inf if self._has_blown_up else self._allowed_rise() - self._excess
         stage = transition(self._stage, self._left.steps, rise, allowed, can_wait=can_wait)
@@ -429,11 +437,14 @@ class LossGuard:
         if stage is Stage.REJECTED and self._stage is Stage.PROBATION and self._suspects_rate:
             self._excess = max(0.0, self._excess + min(rise - self._allowed_rise(), self._margin))
             self._excess_rate = self._rates[-1]
+            self._may_be_corrected = False
         elif stage is not Stage.PROBATION:
             self._excess = 0.0
 
     def _allowed_rise(self) -> float:
-        if self._stage is Stage.PROBATION and (self._has_relapsed or not self._trails):
+        # As the schedule decays, a ruinous rate comes within the usual margin long before it is harmless.
+        is_failing_trial = self._excess > 0 and self._trial.steps_left > 0
+        if self._stage is Stage.PROBATION and (self._has_relapsed or is_failing_trial or not self._trails):
             return min(self._margin, self._usual_rise + PROBATION_SHARE * self._margin)
         return self._margin
 
