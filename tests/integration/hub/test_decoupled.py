@@ -210,7 +210,11 @@ def test_a_delta_is_merged_once_if_the_hub_loses_its_slot(
         is_applied = lambda: all(island.merges_with(1) >= 2 for island in islands[:received])
         train(islands, lambda: all(map(has_receipts, waiting)) and is_applied())
     if is_late:
-        waiting[1].transport.resubmit_lost = lambda: None
+        # The check comes only after a download of the state, if the new hub's log does not reach back far enough.
+        transport = waiting[1].transport
+        check, reload = transport.resubmit_lost, transport.reload
+        transport.resubmit_lost = lambda: None
+        transport.reload = lambda state: (reload(state), check())[0]
     with serving(tmp_path / "empty", hub.port, log_size=1000):  # a state download would hide the lost slot
         until(lambda: all(gateway.transport._session.rejoins for gateway in waiting))
         for gateway in waiting:
