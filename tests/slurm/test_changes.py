@@ -155,7 +155,7 @@ def shrink(run, corpora):
     run["debug"] = {"pace_step_seconds": 0.3}
     run["slurm"] |= {"time": "2:00:00", "directives": ["--hold"]}
     if "transport" in run:
-        run["island"]["found_after_s"] = 1
+        run.setdefault("island", {})["found_after_s"] = 1
     else:
         run["lighthouse"]["heartbeat_timeout_s"] = 15.0
 
