@@ -70,8 +70,8 @@ class Campaign:
         cell = self.commands.get(step.capitalize(), "")
         if cell == "Not needed":
             return None
-        if cell.startswith("`"):
-            command = re.sub(r"\bN\b", str(island), cell.strip("`"))
+        if cell.endswith("`"):  # the data is prepared already, so only a cell's last command is needed
+            command = re.sub(r"\bN\b", str(island), cell.split("`")[-2])
             shell = self.host if on_host else self.sites[island]
             return shell("bash", "-c", command, code=0 if on_host else code, timeout_s=HANG_S)
         return {
