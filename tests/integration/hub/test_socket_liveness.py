@@ -33,7 +33,13 @@ def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
 @pytest.mark.timeout(1500)
 def test_the_search_finds_connections_that_failed_handshakes_use_up(tmp_path, monkeypatch):
     """Without ``ClientPool``, each kind of request shares one client for good."""
-    monkeypatch.setattr(http, "ClientPool", lambda make: make())
+
+    def shared_client(make):
+        client = make()
+        client.reset = lambda: None
+        return client
+
+    monkeypatch.setattr(http, "ClientPool", shared_client)
     with pytest.raises(AssertionError, match="are not merged"):  # noqa: PT012 - any seed may find it
         for seed in range(0, 40, 2):
             run_seed(tmp_path / str(seed), seed)
