@@ -85,7 +85,7 @@ class Campaign:
         if self.has_hub:
             shutil.copytree(self.host.folder / f"sites/island-{island}", folder, dirs_exist_ok=True)
         else:
-            for name in ("run.toml", "sites/trial.toml"):
+            for name in ("run.toml", "run.token", "sites/trial.toml"):
                 shutil.copy(self.host.folder / name, folder / name)
 
     def restart_server(self):
@@ -154,15 +154,15 @@ def shrink(run, corpora):
     run["validation"] = {"enable": False}
     run["debug"] = {"pace_step_seconds": 0.3}
     run["slurm"] |= {"time": "2:00:00", "directives": ["--hold"]}
-    if "transport" in run:
-        run.setdefault("island", {})["found_after_s"] = 1
+    if "urls" in run["transport"]:
+        run["island"]["found_after_s"] = 1
     else:
         run["lighthouse"]["heartbeat_timeout_s"] = 15.0
 
 
 def move(run):
     port = free_port()
-    if "transport" in run:
+    if "urls" in run["transport"]:
         run["transport"]["urls"] = [f"https://127.0.0.1:{port}"]
     else:
         run["lighthouse"]["address"] = f"http://127.0.0.1:{port}"
