@@ -172,7 +172,11 @@ def test_stalled_transfers_give_their_threads_back(hub, ending, monkeypatch):
     if ending == "timeout":
         monkeypatch.setattr(TimeoutProtocol, "body_s", 0.2)
     hub.connect()[0].sendall(put() + DATA[: SIZE // 2])
-    hub.connect()[0].sendall(get(len(DATA)))
+    link, _ = hub.connect()
+    link.setsockopt(
+        socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18
+    )  # the kernel may enlarge it to hold all of DATA
+    link.sendall(get(len(DATA)))
     if ending == "shutdown":
         until(lambda: len(hub.moving) == 2)
         hub.stop()
