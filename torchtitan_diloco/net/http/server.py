@@ -40,6 +40,21 @@ PIECE = 256 << 10
 """Bytes that a thread receives before it passes them on, while they are in the CPU cache."""
 
 _open: WeakValueDictionary[int, "ServerSocket"] = WeakValueDictionary()
+_scratch = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+
+
+@contextmanager
+def _own_errors() -> Iterator[None]:
+    """Keep a connection's failure from the next connections of this thread.
+
+    Python can leave a reset in OpenSSL's queue of the thread's errors, and then reports it for any call that has to wait.
+    """
+    try:
+        yield
+    except OSError:
+        with suppress(ssl.SSLError):
+            _scratch.set_ciphers("")  # this fails, and empties the queue
+        raise
 
 
 class ServerSocket:
@@ -75,7 +90,7 @@ class ServerSocket:
         if not self.is_encrypted:
             return self._link.recv(size)
         records: list[bytes] = []
-        with suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):  # no further record has arrived
+        with _own_errors(), suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):  # no more has arrived
             while len(records) < max(1, min(RECORDS, size // RECORD)) and (not records or records[-1]):
                 records.append(self._link.recv(RECORD))
         if not records:
@@ -88,7 +103,7 @@ class ServerSocket:
             return self._link.send(data)
         sent = 0
         # asyncio resizes its buffer afterwards, which no view may outlast.
-        with memoryview(data) as view, suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        with memoryview(data) as view, _own_errors(), suppress(ssl.SSLWantReadError, ssl.SSLWantWriteError):
             while sent < len(view):
                 with view[sent:] as rest:
                     sent += self._link.send(rest)
@@ -115,7 +130,7 @@ class ServerSocket:
                 return
             _open.pop(self._link.fileno(), None)
             if isinstance(self._link, ssl.SSLSocket):
-                with suppress(OSError, ValueError):  # the connection is closed either way
+                with suppress(OSError, ValueError), _own_errors():  # the connection is closed either way
                     self._link.unwrap()  # sends the closing alert, and does not wait for the peer's
             self._link.close()
 
@@ -154,7 +169,8 @@ class ServerSocket:
             self._is_lent = True
         try:
             self._link.settimeout(timeout_s)
-            yield
+            with _own_errors():
+                yield
         finally:
             with self._lock:
                 self._link.setblocking(False)

@@ -3,6 +3,8 @@
 import os
 import socket
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -167,16 +169,27 @@ def test_a_stalled_copy_neither_delays_nor_overwrites_the_chunk(hub):
     assert response(late)[0] == 400 and received(hub)
 
 
+def test_a_reset_connection_does_not_fail_the_next_transfer_of_its_thread(hub, monkeypatch):
+    with ThreadPoolExecutor(1) as thread:
+        monkeypatch.setattr(bodies, "_threads", thread)
+        link, reader = hub.connect()
+        link.sendall(get(len(DATA)))
+        until(lambda: hub.moving)
+        reader.close()
+        link.close()  # with unread data, which resets the connection
+        until(lambda: hub.moved)
+        link, reader = hub.connect()
+        link.sendall(get(len(DATA)))
+        time.sleep(0.2)  # the thread has to wait for this client
+        assert response(reader) == (200, DATA)
+
+
 @pytest.mark.parametrize("ending", ["timeout", "shutdown"])
 def test_stalled_transfers_give_their_threads_back(hub, ending, monkeypatch):
     if ending == "timeout":
         monkeypatch.setattr(TimeoutProtocol, "body_s", 0.2)
     hub.connect()[0].sendall(put() + DATA[: SIZE // 2])
-    link, _ = hub.connect()
-    link.setsockopt(
-        socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18
-    )  # the kernel may enlarge it to hold all of DATA
-    link.sendall(get(len(DATA)))
+    hub.connect()[0].sendall(get(len(DATA)))
     if ending == "shutdown":
         until(lambda: len(hub.moving) == 2)
         hub.stop()
