@@ -89,7 +89,8 @@ _LOGGERS = {"enable_tensorboard": metrics.TensorBoardLogger, "enable_wandb": met
 
 def alias(path: str) -> Any:
     """Return a writable property for the attribute at a dotted path."""
-    return property(attrgetter(path), lambda self, value: assign(self, path, value))
+    # A dataclass with slots inspects the code of its properties, so the getter must be a plain function.
+    return property(lambda self: attrgetter(path)(self), lambda self, value: assign(self, path, value))
 
 
 def assign(root: Any, path: str, value: Any) -> None:
