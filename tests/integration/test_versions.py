@@ -172,7 +172,7 @@ def test_method_sync_refuses_islands_of_both_versions(tmp_path: Path, corpus: Pa
                 islands.append(HandStarted(tmp_path, config, "--island.id", str(island), *words))
             stack.callback(islands[-1].stop)
         until(lambda: any(run.process.poll() for run in islands), "a refusal", 200)
-        assert any("the TorchTitan version" in run.output for run in islands)
+        assert any("install the same TorchTitan" in run.output for run in islands)
         assert not any(run.events(island, "inner") for island, run in enumerate(islands))
 
 
