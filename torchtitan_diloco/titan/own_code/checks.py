@@ -46,7 +46,7 @@ from torchtitan_diloco.titan.own_code.classes import (
 from torchtitan_diloco.titan.own_code.config import override_parts
 from torchtitan_diloco.titan.sections import require_places
 from torchtitan_diloco.titan.validation import OwnValidator
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import V04, V05
 
 logger = logging.getLogger(__name__)
 
@@ -303,7 +303,7 @@ def _try_optimizer(trainer: Trainer, group: IslandGroup, *, moves_masters: bool)
 
 
 def _build_optimizers(trainer: Trainer, model_parts: list[nn.Module]) -> Any:
-    arguments = {DIMS: trainer.parallel_dims} if V04 else {}
+    arguments = {DIMS: trainer.parallel_dims} if V05 else {}
     return trainer.config.optimizer.build(model_parts=model_parts, **arguments)
 
 
