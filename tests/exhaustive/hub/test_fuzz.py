@@ -123,6 +123,7 @@ class Harness:
     async def _merges(self) -> None:
         while tasks := list(self.service._tasks):
             await asyncio.gather(*tasks)
+            await asyncio.sleep(0)  # finished tasks leave the set only once the loop has had a turn
 
 
 @pytest.fixture(scope="module")
