@@ -23,7 +23,7 @@ from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import HubUnavailable, Rejected, Resumable, RunEnded
-from torchtitan_diloco.island.accelerator import require_allocated_gpus
+from torchtitan_diloco.island.accelerator import require_allocated_gpus, spare_cores
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.frozen import checksum_of_frozen, marked_without_frozen
 from torchtitan_diloco.island.group import IslandGroup
@@ -35,6 +35,7 @@ from torchtitan_diloco.island.step_checks import LearningCheck, StepSkipper
 from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.outer.history.rollback import Rollback
+from torchtitan_diloco.outer.kernels import tiles
 from torchtitan_diloco.outer.samples import assignment
 from torchtitan_diloco.outer.spec import FROZEN, identity_settings
 from torchtitan_diloco.semi_sync.data.end_of_data import leave_without_data
@@ -89,6 +90,7 @@ from torchtitan_diloco.titan.model.loss import last_stage_loss
 from torchtitan_diloco.titan.own_code.classes import overridden
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+from torchtitan_diloco.util import write_behind
 from torchtitan_diloco.util.logs import without_message
 
 logger = logging.getLogger(__name__)
@@ -176,6 +178,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         with without_message("Pipeline Parallel loss is not visible"):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)
+        if self.device.type != "cpu":
+            tiles.use_cores(spare_cores())
         outlast_signals(self.dataloader)
         self._rank_data = folded or partition_training_data(self)
         if folded and config.checkpoint.enable:
@@ -369,6 +373,10 @@ class DiLoCoTrainer(GraphSafeTrainer):
 
     def train_step(self, data_iterator: Iterator[Batch]) -> None:
         """Take one inner step on the batches of ``data_iterator``, and then exchange whatever is due."""
+        with nullcontext() if self.device.type == "cpu" else write_behind.deferring():
+            self._step_and_exchange(data_iterator)
+
+    def _step_and_exchange(self, data_iterator: Iterator[Batch]) -> None:
         self.drain.raise_failure()
         began = time.monotonic()
         self.trace.step = self.step
@@ -474,6 +482,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         except semi_sync.Discarded:
             self.ntokens_seen = seen
             raise
+        if not self.train_timeout.warmed_up and isinstance(self.checkpointer, IslandCheckpointManager):
+            self.checkpointer.reserve_copy()  # the optimizer's state exists now
         self.train_timeout.warmed_up = True
         self._learning.after_step(step, self._skipper.is_skipping if self._skipper else False)
         if self._skipper:
@@ -487,11 +497,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if len(self._passes) * backward_passes(self) < self.gradient_accumulation_steps:
             return
         batches, shares = zip(*self._passes, strict=True)
-        total = sum(shares[1:], shares[0])
+        total = island_sum(self, sum(shares[1:], shares[0]))
         if self._losses:
             self._losses.add(batches, total)
         if self._skipper:
-            self._skipper.judge(island_sum(self, total), gradient_norm(self))
+            self._skipper.judge(total, gradient_norm(self))
 
     def _report_skipped_steps(self) -> None:
         if self._skipper and (count := self._skipper.take_count()):

@@ -58,7 +58,7 @@ def _stream(stream: torch.Stream | None) -> Iterator[None]:
 def _device_module(extension: Any) -> ModuleType:
     """Return ``torch.sim``: the part of ``torch.cuda`` that FSDP and TorchTitan call, plus ``backend`` and ``counters``."""
     accelerator, module = torch.accelerator, ModuleType("torch.sim")
-    no_ops = ("_lazy_init", "manual_seed_all", "empty_cache", "reset_peak_memory_stats")
+    no_ops = ("_lazy_init", "manual_seed_all", "empty_cache", "reset_peak_memory_stats", "check_error")
     vars(module).update(
         dict.fromkeys(no_ops, lambda *_: None),
         is_available=lambda: True,
@@ -71,6 +71,7 @@ def _device_module(extension: Any) -> ModuleType:
         synchronize=accelerator.synchronize,
         Stream=torch.Stream,
         Event=torch.Event,
+        cudart=lambda: extension,
         Graph=extension.Graph,
         current_stream=accelerator.current_stream,
         set_stream=accelerator.set_stream,

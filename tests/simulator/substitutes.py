@@ -1,7 +1,6 @@
 """What is replaced on the simulator: FlexAttention (Triton), Philox initialization, CUDA graphs and TorchFT's NCCL group."""
 
 import sys
-import time
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -38,16 +37,6 @@ def _no_philox(random: Any) -> None:
     random.is_rng_supported_mesh = lambda mesh: False
 
 
-def _host_clock(metrics: Any) -> None:
-    """TorchTitan 0.5 times its steps with device events, and the simulator's have no times."""
-
-    def record_time() -> float:
-        torch.accelerator.synchronize()
-        return time.perf_counter()
-
-    metrics._record_time = record_time
-
-
 def _nccl_group(torchft: Any) -> None:
     class SimulatedGroup(torchft.ProcessGroupWrapper):
         def _create_pg(self, store: dist.Store, rank: int, size: int) -> dist.ProcessGroup:
@@ -68,7 +57,6 @@ PATCHES = {
     "torchtitan.distributed.cudagraph": graphs.present_as_cuda,
     "torchtitan.distributed.cuda_graph": graphs.present_as_cuda,  # TorchTitan 0.4
     "torchtitan.distributed.accelerator_graph": graphs.present_as_cuda,  # TorchTitan 0.5
-    "torchtitan.observability.metrics": _host_clock,
     "torchft.process_group": _nccl_group,
 }
 

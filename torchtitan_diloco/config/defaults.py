@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
 
+from torchtitan_diloco.config import streaming
 from torchtitan_diloco.config.schema.catalog import unknown_base
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS, SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import declared, get, keys, put
@@ -112,6 +113,11 @@ def _needs_longer_interval(config: RunConfig) -> bool:
     sync = config.semi_sync
     fragments = len(sync.module_fqns_per_fragment or ()) or sync.fragments
     return max(fragments, sync.overlap + 1) > SemiSyncConfig().sync_every
+
+
+def _has_no_own_partition(config: RunConfig) -> bool:
+    sync = config.semi_sync
+    return sync.fragment_by == "tensor" and not sync.module_fqns_per_fragment
 
 
 def _has_outer_sgd(config: RunConfig) -> bool:
@@ -243,6 +249,25 @@ TABLE = (
         # Without a budget, a small and fast island could end the run after a fraction of its tokens.
         lambda c: (c.training.tokens or c.training.cooldown_tokens) and can_keep_pace(c),
         {"semi_sync.keep_pace": True},
+    ),
+    Defaults(
+        "[Large models](../guides/methods.md#large-models-stream), unless `semi_sync.overlap` is set",
+        lambda c: _has_no_own_partition(c) and streaming.should_stream(c),
+        {
+            "semi_sync.fragments": Derived(
+                "10, or half the shortest sync interval if that is less", streaming.fragments
+            )
+        },
+        unless="semi_sync.overlap",
+    ),
+    Defaults(
+        "Those models, with several fragments",
+        lambda c: c.semi_sync.fragment_count > 1 and streaming.should_stream(c),
+        {
+            "semi_sync.overlap": Derived(
+                "the steps between two slots plus 2, up to half the shortest sync interval", streaming.overlap
+            )
+        },
     ),
     Defaults(
         "`decoupled`",

@@ -1,4 +1,4 @@
-"""Stops a job that was given GPUs from falling back to the CPU."""
+"""Find out what a job with GPUs was given: stop it from falling back to the CPU, and count the node's spare cores."""
 
 import os
 import re
@@ -45,6 +45,17 @@ def require_allocated_gpus() -> None:
 def has_allocated_gpus() -> bool:
     """Return whether Slurm or the user has given GPUs to this process."""
     return _allocation() is not None
+
+
+def spare_cores() -> int:
+    """Return the cores that the outer loop of a GPU rank may use, beside one for the training thread of each rank.
+
+    torchrun sets OMP_NUM_THREADS to 1 if a node has several ranks, and so do many job scripts. Any other value is a limit.
+    """
+    if os.environ.get("OMP_NUM_THREADS", "1") != "1":
+        return 1  # torch has those threads already
+    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    return max(1, len(os.sched_getaffinity(0)) - ranks)
 
 
 def _allocation() -> str | None:

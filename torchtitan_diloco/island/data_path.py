@@ -3,13 +3,14 @@
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
+from weakref import WeakValueDictionary, proxy
 
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.rank_pool import RankPool
-from torchtitan_diloco.island.sharding import Shards
+from torchtitan_diloco.island.staging import Shards, Staged
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat, whole
@@ -20,13 +21,16 @@ from torchtitan_diloco.util.runtime import in_background
 
 Gather = Callable[[], Concatenated]
 """Returns a captured fragment's flat values. Rank 0 calls it exactly once, at once or in a job."""
+Source = Shards | Callable[[], Staged]
+"""A rank's shards, which stay as they are, or a function that hands over shards which the data path may overwrite."""
 
 
 class DataPath:
-    """The blocking data path, for a single rank or for slots that block training anyway.
+    """The blocking data path, for slots that block training anyway, and for transports that must stay on one thread.
 
-    All ranks call ``capture``, ``gather``, ``expect``, ``fetch`` and ``load`` together, on the training thread. The other
-    methods and all flat tensors belong to rank 0. ``tensors`` selects an optimizer moment instead of the parameters.
+    All ranks call ``capture``, ``gather``, ``expect``, ``upload``, ``fetch`` and ``load`` together, on the training thread.
+    The other methods and all flat tensors belong to rank 0. ``tensors`` selects an optimizer moment instead of the
+    parameters.
     """
 
     def __init__(self, parameters: IslandParameters) -> None:
@@ -37,10 +41,12 @@ class DataPath:
         values = (tensors or self.parameters).present(fragment)
         return lambda: values or Concatenated(())
 
-    def gather(self, fragment: Fragment, shards: Callable[[], Shards]) -> Gather:
-        """Like ``capture``, for values that each rank computes from host memory."""
+    def gather(self, fragment: Fragment, shards: Source) -> Gather:
+        """Like ``capture``, for values that each rank has in host memory."""
+        if self.parameters.group.size == 1:
+            return partial(_in_place, fragment, shards)
         flat = buffer_pool.empty(fragment.numel if self.parameters.group.is_gateway else 0)
-        self.parameters.gather(fragment, shards(), flat)
+        self.parameters.gather(fragment, _computed(shards), flat)
         return partial(Flat, flat)
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
@@ -65,6 +71,9 @@ class DataPath:
     def expect(self, keys: Mapping[int, int]) -> None:
         """Let each fragment's next ``fetch`` or ``load`` take what was reserved, without a collective."""
 
+    def upload(self, fragment: Fragment, *others: Shards) -> None:
+        """Start to copy ``others`` to the device, and the fragment's result if this rank has it. It does not block."""
+
     def fetch(self, fragment: Fragment, flat: torch.Tensor | None) -> Shards:
         """Return this rank's shards of ``flat``, which must not be modified."""
         return self.parameters.distribute(fragment, flat)
@@ -81,7 +90,7 @@ class DataPath:
 
 
 class BackgroundDataPath(DataPath):
-    """The training thread only copies its own shards to and from host memory. The rank pool moves them.
+    """The training thread only starts the copies of its own shards to and from host memory. The rank pool moves them.
 
     With ``parts``, each fragment's flat tensors are sharded over those ranges. Otherwise rank 0 holds them.
     """
@@ -97,16 +106,19 @@ class BackgroundDataPath(DataPath):
         self._fragments = fragments
         self._pool = pool
         self._parts = parts or [()] * len(fragments)
-        self._shared = pool.share(self)
+        self._shared = pool.share(proxy(self))  # a cycle would keep the model after the island has left
         self._last_job = completed()
         self._prefetched = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # flat tensor -> Future[Handle]
         self._expected: dict[int, int] = {}
+        self._received: WeakValueDictionary[int, Shards] = WeakValueDictionary()  # the latest, by fragment
 
     def capture(self, fragment: Fragment, tensors: IslandParameters | None = None) -> Gather:
         shards = (tensors or self.parameters).stage(fragment, only_sent=True)
         return self.gather(fragment, lambda: shards)
 
-    def gather(self, fragment: Fragment, shards: Callable[[], Shards]) -> Gather:
+    def gather(self, fragment: Fragment, shards: Source) -> Gather:
+        if self._pool.size == 1:
+            return super().gather(fragment, shards)
         return partial(self._gather, fragment, self._pool.share(shards).key)
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
@@ -144,16 +156,25 @@ class BackgroundDataPath(DataPath):
     def expect(self, keys: Mapping[int, int]) -> None:
         self._expected = dict(keys)
 
+    def upload(self, fragment: Fragment, *others: Shards) -> None:
+        result = self._received.get(fragment.index)
+        self.parameters.upload(*others, *([] if result is None else [result]))
+
     def fetch(self, fragment: Fragment, flat: torch.Tensor | None) -> Shards:
-        if fragment.index in self._expected:
-            return dict(self._pool.pop(self._expected.pop(fragment.index)))
+        key = self._expected.pop(fragment.index, None)
+        shards: Shards = self._pool.pop(self._share_key(fragment, flat) if key is None else key)
+        self._received.pop(fragment.index, None)
+        return shards
+
+    def _share_key(self, fragment: Fragment, flat: torch.Tensor | None) -> int:
+        """Wait until the ranks have their shards of ``flat``, and return the key under which they do."""
         group = self.parameters.group
         key = None
         if group.is_gateway:
             assert flat is not None
             future = self._prefetched.pop(flat, None)
             key = self._pool.detach(future.result() if future else self._distribute(fragment, flat))
-        return dict(self._pool.pop(group.broadcast(key)))
+        return int(group.broadcast(key))
 
     def load(
         self,
@@ -184,15 +205,26 @@ class BackgroundDataPath(DataPath):
         self._pool.run(calls)
 
     def _gather_on_rank(self, index: int, key: int, tag: int, part: torch.Tensor | None) -> None:
-        shards = self._pool.pop(key)()
+        shards = _computed(self._pool.pop(key))
         channel = self._pool.channel(tag)
         self.parameters.gather(self._fragments[index], shards, part, self._parts[index], channel)
 
     def _distribute_on_rank(self, index: int, key: int, tag: int, part: torch.Tensor | None) -> None:
         channel = self._pool.channel(tag)
-        self._pool.put(
-            key, self.parameters.distribute(self._fragments[index], part, self._parts[index], channel)
-        )
+        shards = self.parameters.distribute(self._fragments[index], part, self._parts[index], channel)
+        self._received[index] = shards
+        self._pool.put(key, shards)
+
+
+def _computed(source: Source) -> Shards:
+    return source() if callable(source) else source
+
+
+def _in_place(fragment: Fragment, source: Source) -> Concatenated:
+    """Return a lone rank's shards as the fragment's flat values, without a copy."""
+    if callable(source):
+        return Flat(source().flat())
+    return Concatenated([source[piece].reshape(-1) for piece in fragment.pieces if piece.numel])
 
 
 def completed() -> Future[None]:

@@ -6,7 +6,7 @@ activation checkpointing, in parallelism and in their TorchTitan version. Frozen
 exchanged.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,18 +16,21 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island import pinned
 from torchtitan_diloco.island.group import GATEWAY, Channel, IslandGroup
 from torchtitan_diloco.island.master_copies import MasterCopies
-from torchtitan_diloco.island.sharding import Box, Layout, Report, Route, Shards, UnsupportedLayout, box_of
-from torchtitan_diloco.island.staging import Staging
-from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout, modules_of_type
+from torchtitan_diloco.island.sharding import Box, Layout, Report, Route, UnsupportedLayout, box_of
+from torchtitan_diloco.island.staging import Shapes, Shards, Staged, Staging
+from torchtitan_diloco.island.tensors import CanonicalTensor, buffer_owners, canonical_layout, modules_of_type
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat
 from torchtitan_diloco.outer.sharded import Extent
 
-MAX_FRAGMENTS = 2
-"""A result normally arrives before the second next fragment is sent."""
+DEVICE_BUFFERS = 2
+"""A rebase reads the fragment as it was sent, and its new anchor."""
+DEVICE_SHARE = 0.6
+"""The buffers together take at most this share of the memory of a rank's weights, so a single fragment gets none."""
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -56,47 +59,14 @@ class Shard:
     of_local: Box
 
 
-Held = tuple[Shard, torch.Tensor]
-
-
-def cut(buffer: torch.Tensor, shards: list[Shard]) -> Iterator[Held]:
-    """Split a flat buffer into one view per shard."""
-    offset = 0
-    for shard in shards:
-        yield shard, buffer[offset : offset + shard.inside.numel].view(shard.inside.shape)
-        offset += shard.inside.numel
-
-
-class DeviceCopies:
-    """Keeps the fragments that are being exchanged on the device, so that a rebase need not upload them again.
-
-    It holds at most ``MAX_FRAGMENTS`` fragments and half of the model's ``numel``.
-    """
-
-    def __init__(self, numel: int) -> None:
-        self._max_numel = numel // 2
-        self._copies: dict[Fragment, tuple[Shards, Shards]] = {}  # on the host, on the device
-
-    def keep(self, fragment: Fragment, host: Shards, copy: Callable[[], Shards]) -> None:
-        """Keep ``copy()``, which has the values of ``host``, within the limits. Replaces the fragment's earlier copy."""
-        self.discard(fragment)
-        numel = fragment.numel + sum(kept.numel for kept in self._copies)
-        if len(self._copies) < MAX_FRAGMENTS and numel <= self._max_numel:
-            self._copies[fragment] = host, copy()
-
-    def take(self, fragment: Fragment, host: Shards) -> Shards:
-        """Release the fragment's copy. Return it if it was made for ``host``, and ``host`` otherwise."""
-        source, copy = self._copies.pop(fragment, (host, host))
-        return copy if source is host else host
-
-    def discard(self, fragment: Fragment) -> None:
-        self._copies.pop(fragment, None)
+def _shapes(shards: Iterable[Shard]) -> Shapes:
+    return {shard.piece: torch.Size(shard.inside.shape) for shard in shards}
 
 
 class IslandParameters:
     """Gather and scatter of the exchanged tensors of one island. All ranks call each method together.
 
-    ``stage``, ``stage_for_rebase``, ``load`` and ``rebase`` copy between the model and host memory, without communication.
+    ``stage``, ``load`` and ``rebase`` copy between the model and host memory, without communication.
     ``gather`` and ``distribute`` copy between host memory and the gateways, from any thread with its own channel.
 
     Raises UserError, on every rank, when the ranks' shards do not cover each tensor exactly once, or when torch
@@ -153,12 +123,31 @@ class IslandParameters:
         # With CPU offload, trained buffers remain on the accelerator.
         devices = (tensor.source.device for tensor in self._local.values() if not tensor.source.is_cpu)
         self._staging = Staging(next(devices, torch.device("cpu")))
-        self._copies = DeviceCopies(sum(spec.numel for spec in self.specs.values()))
+        self._owners = buffer_owners(model_parts)
+
+    def add_device_buffers(self, fragments: Sequence[Fragment]) -> None:
+        """Let the transfers of these fragments run beside training, as far as ``DEVICE_SHARE`` allows."""
+        held = [self._held(shard) for each in fragments for shard in self._shards(each, self.group.rank)]
+        largest = max(map(self._own_numel, fragments))
+        if largest and not any(tensor.is_cpu for tensor in held):
+            room = DEVICE_SHARE * sum(tensor.nbytes for tensor in held)
+            count = min(DEVICE_BUFFERS, int(room / (largest * torch.float32.itemsize)))
+            self._staging.add_buffers(count, largest)
+
+    def reserve_host_buffers(self, fragments: Sequence[Fragment], count: int) -> None:
+        """Leave ``count`` pinned buffers for this rank's shards in the buffer pool, which would take a step each."""
+        if self._staging.staged:
+            largest = max(map(self._own_numel, fragments))
+            buffer_pool.expect(largest * torch.float32.itemsize)
+            _held_together = [pinned.empty(largest, self._staging.device) for _ in range(count)]
+
+    def _own_numel(self, fragment: Fragment) -> int:
+        return sum(shard.inside.numel for shard in self._shards(fragment, self.group.rank))
 
     def omitted_shards(self) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield this rank's shards of the omitted tensors, except replicas of a lower rank's."""
         for name in self._senders[self.group.rank] & self.omitted.keys():
-            yield name, self._local[name].view(self._local[name].source)
+            yield name, self._local[name].view(self._source(name))
 
     def snapshot(self, fragment: Fragment, out: torch.Tensor | None = None) -> torch.Tensor | None:
         """Gather the fragment to the gateway as a 1-D float32 tensor of ``fragment.numel`` elements.
@@ -168,6 +157,7 @@ class IslandParameters:
         flat = None
         if self.group.is_gateway:
             flat = torch.empty(fragment.numel, dtype=torch.float32) if out is None else out
+        shards: Shards
         if self.group.is_gateway and not self._staging.staged:
             shards = {
                 shard.piece: self._held(shard).reshape(shard.inside.shape)
@@ -181,9 +171,11 @@ class IslandParameters:
     def present(self, fragment: Fragment) -> Concatenated | None:
         """Return the fragment's current values on the gateway, valid until training continues.
 
-        The values are read in place if a single rank holds them all in host memory, and gathered otherwise.
+        A single rank needs no gather, and on a CPU no copy at all.
         """
-        if self.group.size == 1 and not self._staging.staged:
+        if self.group.size == 1 and self._staging.staged:
+            return Flat(self.stage(fragment).flat())
+        if self.group.size == 1:
             return Concatenated([self._held(shard).reshape(-1) for shard in self._shards(fragment, GATEWAY)])
         flat = self.snapshot(fragment, buffer_pool.empty(fragment.numel) if self.group.is_gateway else None)
         return None if flat is None else Flat(flat)
@@ -197,29 +189,28 @@ class IslandParameters:
         """
         self.load(fragment, self.distribute(fragment, flat), alpha)
 
-    def stage(self, fragment: Fragment, only_sent: bool = False) -> Shards:
-        """Copy this rank's shards to float32 host memory. ``only_sent`` omits replicas of a lower rank's shards."""
-        staged = self._allocate(self._shards(fragment, self.group.rank, only_sent))
-        with self._staging.fetching():
-            for shard, values in staged:
-                held = self._held(shard)
-                values.view_as(held).copy_(held, non_blocking=True)
-        return {shard.piece: values for shard, values in staged}
-
-    def stage_for_rebase(self, fragment: Fragment) -> Shards:
-        """Like ``stage``, for values that will be ``rebase``'s ``old``. They also stay in ``DeviceCopies`` if they fit."""
-        staged = self.stage(fragment)
-        if self._staging.staged:
-            shards = self._shards(fragment, self.group.rank)
-            self._copies.keep(fragment, staged, lambda: {s.piece: self._held(s).clone() for s in shards})
+    def stage(self, fragment: Fragment, only_sent: bool = False) -> Staged:
+        """Start to copy this rank's shards to float32 host memory. ``only_sent`` omits replicas of a lower rank's shards."""
+        shards = self._shards(fragment, self.group.rank, only_sent)
+        staged = self.allocate(_shapes(shards))
+        self._staging.download(staged, map(self._held, shards))
         return staged
+
+    def allocate(self, shapes: Shapes) -> Staged:
+        """Return uninitialized shards in the memory of ``stage``. Any thread may call this."""
+        return self._staging.allocate(shapes)
+
+    def upload(self, *shards: Shards) -> None:
+        """Start to copy to the device what the next ``load`` or ``rebase`` will probably read."""
+        self._staging.upload(*shards)
 
     @torch.no_grad()
     def load(self, fragment: Fragment, shards: Shards, alpha: float = 0.0) -> None:
         """Overwrite this rank's shards, or mix as in ``scatter``."""
         self._reshard()
-        self._copies.discard(fragment)
-        self._put(((shard, shards[shard.piece]) for shard in self._shards(fragment, self.group.rank)), alpha)
+        with self._staging.reading(shards) as (values,):
+            for shard in self._shards(fragment, self.group.rank):
+                self._put(shard, values[shard.piece], alpha)
 
     @torch.no_grad()
     def rebase(self, fragment: Fragment, old: Shards, new: Shards, alpha: float = 0.0) -> None:
@@ -229,8 +220,7 @@ class IslandParameters:
         others, adding both moves would overshoot.
         """
         self._reshard()
-        old = self._copies.take(fragment, old)
-        with self._staging.pushing():
+        with self._staging.reading(old, new) as (old, new):
             for shard in self._shards(fragment, self.group.rank):
                 held = self._held(shard)
                 before = old[shard.piece].view_as(held).to(held.device, non_blocking=True)
@@ -264,12 +254,11 @@ class IslandParameters:
         channel: Channel | None = None,
     ) -> Shards:
         """The reverse of ``gather``. Return this rank's shards, which may be views of ``flat``."""
-        if self.group.size == 1 and not self._staging.staged:
+        shapes = _shapes(self._shards(fragment, self.group.rank))
+        if self.group.size == 1:
             assert flat is not None
-            return dict(fragment.views(flat))
-        shards = {
-            shard.piece: values for shard, values in self._allocate(self._shards(fragment, self.group.rank))
-        }
+            return Staged(pinned.of(flat, self._staging.device), shapes)
+        shards = self.allocate(shapes)
         self._route(fragment, parts, False).transfer(
             channel or self.group.channel, shards, flat, gather=False
         )
@@ -284,16 +273,31 @@ class IslandParameters:
             self._routes[key] = Route(fragment, parts, self.group.rank, self.group.size, boxes_of)
         return self._routes[key]
 
-    def _allocate(self, shards: list[Shard]) -> list[Held]:
-        return list(cut(self._staging.allocate(sum(shard.inside.numel for shard in shards)), shards))
-
     def _reshard(self) -> None:
         for module in self._sharded:
             module.reshard()  # FSDP would otherwise reuse unsharded copies left by an evaluation
 
     def _held(self, shard: Shard) -> torch.Tensor:
         """Return a local shard as a view of the trained tensor."""
-        return self._view(shard, self._local[shard.piece.spec.name].source)
+        return self._view(shard, self._source(shard.piece.spec.name))
+
+    def _source(self, name: str) -> torch.Tensor:
+        """Return the model's tensor that holds a canonical one. Raises UserError.
+
+        A buffer is looked up each time, because a module may assign a new tensor to it.
+        """
+        canonical = self._local[name]
+        if (owner := self._owners.get(canonical.source_name)) is None:
+            return canonical.source
+        present = getattr(*owner)
+        if present is not canonical.source:
+            if present is None or present.shape != canonical.source.shape:
+                raise UserError(
+                    f"the model has removed its buffer {name} or changed its shape, so it cannot be synced; keep the "
+                    "shape, or register the buffer with persistent=False"
+                )
+            self._local[name] = replace(canonical, source=present)
+        return present
 
     def _view(self, shard: Shard, tensor: torch.Tensor) -> torch.Tensor:
         """Return a shard's rows of a parameter, or of one of its moments, shaped as by `CanonicalTensor.view`."""
@@ -301,16 +305,14 @@ class IslandParameters:
         box = shard.of_local
         return view.narrow(0, box.offset[0], box.shape[0]) if box.shape else view
 
-    def _put(self, wanted: Iterable[Held], alpha: float) -> None:
-        with self._staging.pushing():
-            for shard, values in wanted:
-                held = self._held(shard)
-                values = values.view_as(held)
-                if alpha:
-                    values = values.to(held.device, non_blocking=True)
-                    values = held.float() * alpha + values * (1.0 - alpha)
-                held.copy_(values, non_blocking=True)
-                self._move_masters(shard)
+    def _put(self, shard: Shard, values: torch.Tensor, alpha: float) -> None:
+        held = self._held(shard)
+        values = values.view_as(held)
+        if alpha:
+            values = values.to(held.device, non_blocking=True)
+            values = held.float() * alpha + values * (1.0 - alpha)
+        held.copy_(values, non_blocking=True)
+        self._move_masters(shard)
 
     def _move_masters(self, shard: Shard) -> None:
         self.masters.follow(self._local[shard.piece.spec.name].source, partial(self._view, shard))

@@ -37,7 +37,7 @@ Results = dict[int, Any]
 
 
 class RankPool:
-    """Runs each call in its own thread, over a dedicated gloo group. Construct it on all ranks of a multi-rank island.
+    """Runs each call in its own thread, over a dedicated gloo group. Construct it on all ranks of the island.
 
     Arguments and results are pickled, which is safe within one job. Large values stay on their ranks: a ``Handle`` or
     ``ShardedTensor`` among the arguments, or in a list or dict there, is replaced by the rank's own value.
@@ -47,8 +47,8 @@ class RankPool:
     """
 
     def __init__(self) -> None:
-        self.rank, self.size = dist.get_rank(), dist.get_world_size()
-        self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT)
+        self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
         self._values: dict[int, Any] = {}
         self._stored = threading.Condition()
         self._keys, self._shared_keys, self._tags = (
@@ -68,7 +68,8 @@ class RankPool:
         self._servers = [
             start_thread("rank-pool", self._serve, caller, on_failure=self._fail) for caller in self._callers
         ]
-        atexit.register(self.close)
+        if self.size > 1:
+            atexit.register(self.close)
 
     # ---- on all ranks ----------------------------------------------------------------------------------------------
 

@@ -18,14 +18,13 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from torchtitan_diloco.island.group import Channel
+from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.sharded import Extent
 
 WINDOW = 64 << 20
 """Bytes that a gateway copies ahead for shards that are not contiguous in its part, as under tensor parallelism."""
 
-Shards = dict[Piece, torch.Tensor]
-"""One rank's values of a fragment, in host memory."""
 TensorList = tuple[tuple[str, tuple[int, ...], torch.dtype], ...]
 """The name, global shape and dtype of each tensor of a rank."""
 

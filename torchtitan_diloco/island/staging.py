@@ -1,118 +1,190 @@
-"""Stage device tensors in pinned host memory, for fast transfers and saves that overlap with training."""
+"""Move a rank's shards between the model and pinned host memory, beside the training stream.
 
-from collections.abc import Iterator
+    send:   model --copy--> device buffer --download--> host
+    apply:  host --upload--> device buffer --arithmetic--> model
+
+The training stream does only the work on the device. The transfers run on a side stream, and the host does not wait for
+the training stream. A rank without device buffers transfers straight from and to the model, and training waits for that.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from copy import deepcopy
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
-from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 from torch.distributed.tensor import DTensor
 
-from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.island import pinned
+from torchtitan_diloco.outer.fragments import Piece
+
+Shards = Mapping[Piece, torch.Tensor]
+"""One rank's values of a fragment. They are in host memory, unless ``Staging.reading`` has yielded them."""
+Shapes = Mapping[Piece, torch.Size]
+
+
+class Staged(Mapping[Piece, torch.Tensor]):
+    """Shards that lie one after another in a float32 host tensor. Reading one waits for their download, on any thread.
+
+    Attributes:
+        await_download: Does that waiting.
+    """
+
+    def __init__(self, flat: torch.Tensor, shapes: Shapes) -> None:
+        self.buffer = flat
+        self.shapes = shapes
+        self.await_download: Callable[[], None] | None = None
+        self._views = self.views_of(flat)
+
+    def views_of(self, flat: torch.Tensor) -> dict[Piece, torch.Tensor]:
+        """Split the beginning of a 1-D tensor as this object splits its own."""
+        sizes = [shape.numel() for shape in self.shapes.values()]
+        parts = flat[: sum(sizes)].split(sizes)
+        return {piece: part.view(self.shapes[piece]) for piece, part in zip(self.shapes, parts, strict=True)}
+
+    def flat(self) -> torch.Tensor:
+        """Wait for the values, and return them all."""
+        if wait := self.await_download:
+            wait()
+            self.await_download = None
+        return self.buffer
+
+    def __getitem__(self, piece: Piece) -> torch.Tensor:
+        self.flat()
+        return self._views[piece]
+
+    def __iter__(self) -> Iterator[Piece]:
+        return iter(self.shapes)
+
+    def __len__(self) -> int:
+        return len(self.shapes)
+
+
+@dataclass(slots=True, eq=False)
+class DeviceBuffer:
+    """Room for one fragment on the device.
+
+    Attributes:
+        used: The event after its latest use, on either stream. The next use waits for it.
+        content: The host's values of which it is a copy. The reference also keeps their memory during the transfer.
+        transferred: The event after that transfer.
+    """
+
+    values: torch.Tensor
+    used: Any
+    content: Staged | None = None
+    transferred: Any = None
+
+    def clear(self) -> None:
+        if self.content is not None:
+            self.transferred.synchronize()  # the host memory may be reused from here on
+        self.content = None
 
 
 class Staging:
-    """Host memory for transfers. Freed memory is reused, since allocating it is several times slower than a copy.
+    """A rank's transfers. Only the training thread starts them.
 
-    On a CPU it is ordinary memory and needs no synchronization. ``staged`` is False if tensors can be copied directly to
-    their destination.
+    On a CPU they are plain copies. ``staged`` is False if tensors can be copied directly to their destination.
     """
 
-    def __init__(self, device: torch.device, staged: bool | None = None) -> None:
-        """Pass ``staged=True`` to use the accelerator code path on a CPU."""
-        self._device = torch.get_device_module(device.type)
-        self._index = device.index
-        self._pinned = device.type != "cpu"
-        self.staged = self._pinned if staged is None else staged
-        self._stream = self._device.Stream() if self.staged else None
+    def __init__(self, device: torch.device) -> None:
+        self.device = device
+        self.staged = device.type != "cpu"
+        self._module = torch.get_device_module(device.type)
+        self._stream = self._module.Stream() if self.staged else None
+        self._buffers: list[DeviceBuffer] = []  # the least recently used first
 
-    def allocate(self, length: int) -> torch.Tensor:
-        """Return an uninitialized 1-D float32 buffer. Any thread may call this."""
-        if not self._pinned:
-            return buffer_pool.empty(length)
-        with torch.accelerator.device_index(self._index):  # a new thread would create a context on device 0
-            return torch.empty(length, dtype=torch.float32, pin_memory=True)
+    def add_buffers(self, count: int, numel: int) -> None:
+        """Allocate device buffers. They last as long as this object, so they do not fragment the device's memory."""
+        for _ in range(count):
+            values = torch.empty(numel, dtype=torch.float32, device=self.device)
+            self._buffers.append(DeviceBuffer(values, used=self._record()))
 
-    @contextmanager
-    def fetching(self) -> Iterator[None]:
-        """Context for device-to-host copies, which are complete on exit.
+    def allocate(self, shapes: Shapes) -> Staged:
+        """Return uninitialized host memory for shards. Any thread may call this."""
+        return Staged(pinned.empty(sum(shape.numel() for shape in shapes.values()), self.device), shapes)
 
-        The copies run on a side stream after the work queued on the training stream. Later training work waits for them, so
-        the next optimizer step cannot overtake them. The host waits only for the copies.
-        """
-        if self._stream is None:
-            yield
+    def download(self, staged: Staged, sources: Iterator[torch.Tensor]) -> None:
+        """Fill ``staged`` with the present values of one tensor per shard. Later training does not change them."""
+        buffer = self._take(staged, keep=())
+        if buffer is None:
+            _copy(staged, sources)
+            if self.staged:
+                self._record().synchronize()
             return
-        training = self._device.current_stream()
-        self._stream.wait_stream(training)
-        with self._device.stream(self._stream):
-            yield
-        copied = self._device.Event()
-        copied.record(self._stream)
-        training.wait_event(copied)
-        copied.synchronize()
+        self._module.current_stream().wait_event(buffer.used)
+        _copy(staged.views_of(buffer.values), sources)
+        buffer.used = self._record()
+        self._transfer(buffer, staged.buffer, buffer.values[: staged.buffer.numel()])
+        staged.await_download = partial(_await, buffer.transferred, self.device)
+
+    def upload(self, *sources: Shards) -> list[DeviceBuffer | None]:
+        """Start to copy shards to the device, unless they are there. Return the buffer of each, or None if none is free."""
+        buffers = []
+        for source in sources:
+            buffer = next((each for each in self._buffers if each.content is source), None)
+            if buffer is None and isinstance(source, Staged) and (buffer := self._take(source, sources)):
+                self._transfer(buffer, buffer.values[: source.buffer.numel()], source.flat())
+            buffers.append(buffer)
+        return buffers
 
     @contextmanager
-    def pushing(self) -> Iterator[None]:
-        """Context for host-to-device copies, which are complete on exit so that the buffer can be reused.
+    def reading(self, *sources: Shards) -> Iterator[list[Shards]]:
+        """Yield shards for work on the training stream: on the device if a buffer is free, and else as they are.
 
-        The copies run on the training stream, since the next inner step needs them.
+        The host memory may be reused on exit.
         """
-        yield
-        if self.staged:
-            copied = self._device.Event()
-            copied.record(self._device.current_stream())
-            copied.synchronize()
+        buffers = self.upload(*sources)
+        readable = list(sources)
+        for number, buffer in enumerate(buffers):
+            if buffer and buffer.content is not None:
+                self._module.current_stream().wait_event(buffer.used)
+                readable[number] = buffer.content.views_of(buffer.values)
+        yield readable
+        if not self.staged:
+            return
+        done = self._record()
+        for buffer in filter(None, buffers):
+            buffer.used = done
+            buffer.clear()
+        if not all(buffers):  # the training stream itself reads host memory
+            done.synchronize()
+
+    def _take(self, content: Staged, keep: Sequence[Shards]) -> DeviceBuffer | None:
+        """Give ``content`` an empty buffer, or else the oldest that holds none of the shards to ``keep``."""
+        fitting = (each for each in self._buffers if content.buffer.numel() <= len(each.values))
+        free = [each for each in fitting if not any(each.content is kept for kept in keep)]
+        if not free:
+            return None
+        buffer = min(free, key=lambda each: each.content is not None)
+        buffer.clear()
+        buffer.content = content
+        self._buffers.remove(buffer)
+        self._buffers.append(buffer)
+        return buffer
+
+    def _transfer(self, buffer: DeviceBuffer, target: torch.Tensor, source: torch.Tensor) -> None:
+        with self._module.stream(self._stream):
+            self._module.current_stream().wait_event(buffer.used)
+            target.copy_(source, non_blocking=True)
+            buffer.used = buffer.transferred = self._record()
+
+    def _record(self) -> Any:
+        """Return an event after the work of the current stream. A thread that waits for it leaves its core to others."""
+        event = self._module.Event(blocking=True)
+        event.record(self._module.current_stream())
+        return event
 
 
-class KeptCopy(DefaultStager):
-    """Stages the training state for asynchronous saves, in one host tensor per entry that it reuses between saves.
+def _await(event: Any, device: torch.device) -> None:
+    with torch.accelerator.device_index(device.index):  # a new thread would create a context on device 0
+        event.synchronize()
 
-    DCP's stager recreates each tensor, which blocks training for longer than the copy, and fails on a DTensor that is a view.
-    Its side stream also does not wait for the optimizer step. These copies run on the training stream, which orders them
-    with every write to the state.
 
-    Args:
-        pinned: Copy device tensors to pinned memory and synchronize once instead of once per tensor.
-    """
-
-    def __init__(self, pinned: bool = False) -> None:
-        super().__init__(StagingOptions(False, False, False, False))
-        self._pinned = pinned
-        self._copies: dict[tuple[str, ...], torch.Tensor] = {}
-        if pinned:  # TorchTitan 0.5 makes the stager's stream wait for the training stream
-            self._staging_stream = torch.accelerator.current_stream()
-
-    @torch.no_grad()
-    def stage(self, state_dict: dict[str, Any], **_: object) -> dict[str, Any]:
-        """Copy the state synchronously. The next call overwrites the copy."""
-        staged: dict[str, Any] = self._copied((), state_dict)
-        if self._pinned:
-            torch.accelerator.current_stream().synchronize()
-        return staged
-
-    def _copied(self, path: tuple[str, ...], value: Any) -> Any:
-        if isinstance(value, dict):
-            return {key: self._copied((*path, key), item) for key, item in value.items()}
-        if not isinstance(value, torch.Tensor):
-            return deepcopy(value)
-        copy = self._copies.get(path)
-        if copy is None or (copy.shape, copy.dtype) != (value.shape, value.dtype):
-            copy = self._copies[path] = self._allocate(value)
-        local_shard(copy).copy_(local_shard(value), non_blocking=self._pinned)
-        return copy
-
-    def _allocate(self, like: torch.Tensor) -> torch.Tensor:
-        shard = local_shard(like)
-        pinned = self._pinned and not shard.is_cpu
-        host = torch.empty(shard.shape, dtype=shard.dtype, device="cpu", pin_memory=pinned)
-        # ``DTensor.from_local`` would move the shard to the mesh's device.
-        return DTensor(host, like._spec, requires_grad=False) if isinstance(like, DTensor) else host
-
-    def close(self) -> None:
-        self._copies.clear()
-        super().close()
+def _copy(targets: Shards, sources: Iterator[torch.Tensor]) -> None:
+    for target, source in zip(targets.values(), sources, strict=True):
+        target.view_as(source).copy_(source, non_blocking=True)
 
 
 def local_shard(tensor: torch.Tensor) -> torch.Tensor:

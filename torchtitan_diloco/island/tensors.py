@@ -95,11 +95,20 @@ def model_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch
     for part in model_parts:
         for name, parameter in part.named_parameters():
             yield canonical_fqn(name), parameter
+        for name, (module, attribute) in buffer_owners([part]).items():
+            yield name, getattr(module, attribute)
+
+
+def buffer_owners(model_parts: Iterable[nn.Module]) -> dict[str, tuple[nn.Module, str]]:
+    """Return the module and the attribute of each buffer in `model_tensors`."""
+    owners = {}
+    for part in model_parts:
         for module_name, module in part.named_modules():
             for name, buffer in module._buffers.items():
                 transient = name in module._non_persistent_buffers_set
                 if buffer is not None and not transient and buffer.is_floating_point():
-                    yield canonical_fqn(f"{module_name}.{name}" if module_name else name), buffer
+                    owners[canonical_fqn(f"{module_name}.{name}" if module_name else name)] = module, name
+    return owners
 
 
 def canonical_layout(model_parts: Iterable[nn.Module]) -> Iterator[CanonicalTensor]:

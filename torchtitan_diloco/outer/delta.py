@@ -10,17 +10,17 @@ import torch
 
 from torchtitan_diloco.outer.buffers import Edges, is_averaged, split_at
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.kernels.tiles import Concatenated, pieces
+from torchtitan_diloco.outer.kernels.tiles import Concatenated, each_piece
 
 
 def square_norm(flat: torch.Tensor) -> float:
     """Return the squared L2 norm of a 1-D float32 tensor. It is finite if and only if all values are."""
-    total = 0.0
-    for here in pieces(slice(0, flat.numel())):
-        tile = flat[here]
-        square = float(torch.dot(tile, tile))
-        total += square if math.isfinite(square) else float(tile.double().square().sum())
-    return total
+    return sum(each_piece(lambda here: _square_of_tile(flat[here]), flat.numel()), 0.0)
+
+
+def _square_of_tile(tile: torch.Tensor) -> float:
+    square = float(torch.dot(tile, tile))
+    return square if math.isfinite(square) else float(tile.double().square().sum())
 
 
 def square_norm_of_delta(part: torch.Tensor, first: int, buffers: Edges) -> float:
@@ -33,7 +33,7 @@ def square_norm_of_delta(part: torch.Tensor, first: int, buffers: Edges) -> floa
 class PseudoGradient:
     """Anchor minus local parameters. ``read`` computes a tile when the encoder asks for it (see ``Values``).
 
-    ``finite`` and ``square``, the squared L2 norm, cover the values read so far. Read each value once.
+    ``finite`` and ``square``, the squared L2 norm, cover the values read so far, on any threads. Read each value once.
 
     In lower-precision training the parameters start from the rounded anchor, so the delta is measured from that. Otherwise
     each slot would pull the anchor towards its rounded value.
@@ -45,8 +45,7 @@ class PseudoGradient:
         """Wrap the fragment's flat ``anchor`` and its current ``local`` values, both from element ``first`` on."""
         self.numel = local.numel
         self.spare = local.spare
-        self.finite = True
-        self.square = 0.0
+        self.squares: dict[int, float] = {}  # by the first element of the tile
         self.anchor = anchor
         self._local = local
         self._edges = tuple(edge - first for edge in fragment.buffer_edges)
@@ -57,14 +56,22 @@ class PseudoGradient:
             if p.spec.dtype.itemsize < exact
         ]
 
+    @property
+    def square(self) -> float:
+        """Sum the tiles in their order, whichever thread has finished first."""
+        return sum((self.squares[start] for start in sorted(self.squares)), 0.0)
+
+    @property
+    def finite(self) -> bool:
+        return math.isfinite(self.square)
+
     def read(self, here: slice, out: torch.Tensor) -> None:
         """Subtract the local parameters at ``here`` from the anchor, and add the result to the norm."""
         start = self._start(here)
         buffers = self._copy_buffers(here)  # ``out`` may be the memory of the local values
         for place, values in self._local.parts(here):
             torch.sub(start[place], values, out=out[place])
-        self.square += square_norm(out)
-        self.finite = self.finite and math.isfinite(self.square)
+        self.squares[here.start] = _square_of_tile(out)
         for place, values in buffers:
             out[place] = values
 

@@ -9,7 +9,8 @@ from safetensors.torch import save_file
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.activity import Activity, Task
-from torchtitan_diloco.island.sharding import Shards
+from torchtitan_diloco.island.device_clock import Stopwatch
+from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.budget import Budget, merged_tokens
@@ -18,7 +19,7 @@ from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_p
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
-from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps
+from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps, slots_in_flight
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
@@ -84,6 +85,7 @@ class LoopState:
         self.flights: list[PendingSync] = []  # in slot order
         self.failure_limit = FailureLimit(config.max_failed_slots)
         self.catch_up = CatchUp()
+        self.stalls = Stopwatch()
         self.data_path, self.storage, wire = build_gateways(setup, self.fragments, self._make_wire)
         self.snapshots = SentSnapshots(self.fragments, self.data_path, self.counters)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rewarm_steps)
@@ -143,6 +145,20 @@ class LoopState:
         return self.session.outer if self.session else None
 
     # ---- parameters --------------------------------------------------------------------------------------------------
+
+    def reserve_buffers(self) -> None:
+        """Pin the host memory that the slots will need on an accelerator, before the first of them does."""
+        config = self.setup.config
+        in_flight = slots_in_flight(config.overlap, len(self.fragments), self.own_interval(self.next_slot))
+        is_streaming = config.trains_during_slots or config.traits.hub_clock
+        # A slot has its result, and the fragment as it was sent. In a blocking one, the first reuses the second.
+        count = in_flight * (1 + is_streaming)
+        if self.outer and self.group.size == 1:
+            # A lone rank uploads the anchors in place, and their buffers take turns with those of the outer optimizer.
+            count += len(self.optimizer.state_names) * (
+                in_flight + sum(not s.version for s in self.outer.states)
+            )
+        self.parameters.reserve_host_buffers(self.fragments, count)
 
     def anchor(self, index: int) -> torch.Tensor | None:
         return self.outer.states[index].anchor if self.outer else None

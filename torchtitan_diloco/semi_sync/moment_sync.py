@@ -7,7 +7,7 @@ from torch.optim import Optimizer
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.data_path import DataPath, Gather
-from torchtitan_diloco.island.parameters import Held, IslandParameters, Shard
+from torchtitan_diloco.island.parameters import IslandParameters, Shard
 from torchtitan_diloco.net.outer_factory import build_moment_schedule
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.slots import EXP_AVG, EXP_AVG_SQ, MOMENTS
@@ -72,18 +72,16 @@ class IslandMoment(IslandParameters):
         corrected = moment.float() / correction
         return corrected.sqrt_() if self._name == EXP_AVG_SQ else corrected
 
-    def _put(self, wanted: Iterable[Held], alpha: float) -> None:
-        with self._staging.pushing():
-            for shard, values in wanted:
-                if not (moments := self._moments(shard)):
-                    continue
-                moment, correction = moments[self._name]
-                moment.copy_(values.view_as(moment), non_blocking=True)
-                (moment.square_() if self._name == EXP_AVG_SQ else moment).mul_(correction)
-                # Keep v >= m^2. Otherwise an embedding row that only other islands have trained would move by m / eps.
-                m, m_correction = moments[EXP_AVG]
-                v, v_correction = moments[EXP_AVG_SQ]
-                v.clamp_(min=(m / m_correction).square_().mul_(v_correction))
+    def _put(self, shard: Shard, values: torch.Tensor, alpha: float) -> None:
+        if not (moments := self._moments(shard)):
+            return
+        moment, correction = moments[self._name]
+        moment.copy_(values.view_as(moment), non_blocking=True)
+        (moment.square_() if self._name == EXP_AVG_SQ else moment).mul_(correction)
+        # Keep v >= m^2. Otherwise an embedding row that only other islands have trained would move by m / eps.
+        m, m_correction = moments[EXP_AVG]
+        v, v_correction = moments[EXP_AVG_SQ]
+        v.clamp_(min=(m / m_correction).square_().mul_(v_correction))
 
 
 class MomentSync:

@@ -167,23 +167,23 @@ def global_model(method: SemiSync, setup: Setup, reach: float = 0.0) -> Iterator
     assert setup.replica is not None
     fragments = method.global_parameters()
     setup.replica.reshard()
-    shards = setup.replica.tensors(moments=False) if fragments else []
-    saved = [shard.to("cpu", copy=True) for shard in shards]
-    load = method.loop.data_path.load if isinstance(method, OuterLoop) else setup.parameters.scatter
+    parameters = setup.parameters
+    saved = [(fragment, parameters.stage(fragment)) for fragment, _ in fragments]
+    load = method.loop.data_path.load if isinstance(method, OuterLoop) else parameters.scatter
     try:
         with setup.replica.masters.left_alone():
             for fragment, values in fragments:
                 load(fragment, values)
-        for shard, local in zip(shards, saved, strict=True):
-            if reach and shard.is_floating_point():
-                shard.lerp_(local.to(shard.device), reach)
+            for fragment, local in saved if reach else ():
+                parameters.load(fragment, local, alpha=1 - reach)
         # Wait for the scatter here, since model collectives have a short timeout.
         setup.group.any(flag=False)
         yield
     finally:
         setup.replica.reshard()
-        for shard, local in zip(shards, saved, strict=True):
-            shard.copy_(local)
+        with setup.replica.masters.left_alone():
+            for fragment, local in saved:
+                parameters.load(fragment, local)
 
 
 def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:

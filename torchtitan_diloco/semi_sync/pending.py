@@ -10,7 +10,7 @@ import torch
 
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.data_path import DataPath, completed, gathered
-from torchtitan_diloco.island.sharding import Shards
+from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.state import FragmentState
@@ -119,7 +119,7 @@ class SentSnapshots:
     def take(self, flight: PendingSync) -> Shards:
         """Mark the fragment's present state as the beginning of the progress that its result keeps. Return the values."""
         index = flight.fragment
-        values = self._path.parameters.stage_for_rebase(self._fragments[index])
+        values = self._path.parameters.stage(self._fragments[index])
         flight.sent = OverdueSnapshot(values, self._counters.steps[index], self._counters.tokens[index])
         flight.stored = None
         self._forget_withdrawn([index])
@@ -151,7 +151,7 @@ class SentSnapshots:
 
     def _store(self, flight: PendingSync) -> None:
         if flight.sent:
-            gather = self._path.gather(self._fragments[flight.fragment], flight.sent.values.copy)
+            gather = self._path.gather(self._fragments[flight.fragment], flight.sent.values)
             # The other ranks store an empty tensor, so that all ranks agree on which snapshots have been gathered.
             flight.stored = gathered(gather) if self._path.parameters.group.is_gateway else torch.empty(0)
 

@@ -30,6 +30,7 @@ from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard, round_fields
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync, trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
+from torchtitan_diloco.util import write_behind
 from torchtitan_diloco.util.runtime import time
 
 logger = logging.getLogger(__name__)
@@ -77,21 +78,22 @@ class OutgoingDelta:
             # 1. Set up the subtraction, which the encoder runs tile by tile in ``PseudoGradient.read``.
             delta = self.subtract(self.anchor)
             moments = {name: gathered(gather) for name, gather in self.moments.items()}
-            delta.finite &= all(all(map_parts(is_finite, moment)) for moment in moments.values())
+            are_moments_finite = all(all(map_parts(is_finite, moment)) for moment in moments.values())
 
             # 2. Encode. Only then are the delta's norm and finiteness known.
             payload = self.wire.encode(index, flight.slot, delta, **moments)
-            flight.finite = delta.finite
+            flight.finite = delta.finite and are_moments_finite
             norm = math.sqrt(delta.square)
             flight.report = self.guard.report(
                 index, norm, self.header.steps, self.header.version, [self.anchor], flight.vouched
             )
-            if not delta.finite:
+            if not flight.finite:
                 payload = self.wire.blank(index, flight.slot)
             del delta, moments  # the merge can then reuse their buffers
 
         # 3. Exchange, 4. merge and 5. step. Over gloo, ``SlotExchange.offer`` leads to ``SlotProtocol.bulk_done``.
         header = replace(self.header, finite=self.header.finite and flight.finite, guard=flight.report)
+        write_behind.flush()  # the token account must have a delta before it leaves
         self.transport.offer(header, payload, self.outer_step)
 
     def _withhold(self) -> torch.Tensor:

@@ -6,9 +6,8 @@ A sync is prepared, awaited, and then finalized, healed or withdrawn.
 from collections import deque
 from dataclasses import replace
 
-import torch
-
 from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.island.device_clock import Stopwatch
 from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.outage import Outage
 from torchtitan_diloco.outer.slots import IDLE_STRIDES, LATE_STEPS, slots_in_flight, stride
@@ -45,6 +44,7 @@ class PaceKeeper:
     def __init__(self, calls: GatewayCalls[Session]) -> None:
         self._calls = calls
         self._times: deque[float] = deque(maxlen=TIMED_STEPS)
+        self._stopwatch = Stopwatch(lambda: time.monotonic())
         self._began = 0.0
         self._has_stepped = False
         self._fastest_step = 0
@@ -53,17 +53,15 @@ class PaceKeeper:
         self.stride = 1.0
 
     def begin_step(self) -> None:
-        self._began = time.monotonic()
+        self._began = self._stopwatch.start()
 
     def end_step(self, step: int, limit: int) -> int:
         """Return the step that the run has reached during the island's ``step``, skipping no further than ``limit``."""
-        # Without this wait, a step after a send would seem to take only its kernel launches.
-        if torch.accelerator.is_available():
-            torch.accelerator.current_stream().synchronize()
-        if self._has_stepped:  # the first step compiles the model
-            # An island that idles takes few steps, so each of them decides.
-            self._times.extend([time.monotonic() - self._began] * (TIMED_STEPS if self._idled else 1))
-        self._has_stepped = True
+        # An island that idles takes few steps, so each of them decides. Otherwise a GPU's time may come a step late.
+        for seconds in self._stopwatch.stop(self._began, wait=self._idled > 0):
+            if self._has_stepped:  # the first step compiles the model
+                self._times.extend([seconds] * (TIMED_STEPS if self._idled else 1))
+            self._has_stepped = True
         self._update()
         position = max(step - 1 + self._fraction + self.stride, self._fastest_step)
         reached, self._fraction = divmod(max(step, min(position, limit)), 1)
@@ -115,6 +113,7 @@ class StreamingLoop:
         rebases: Whether results keep the steps that were trained since their sends.
         withdrawn: Whether a slot was withdrawn because the island is draining.
         last_empty_slot: The latest that the island has sent without a delta because it had passed it.
+        unbooked_s: The time that the guard has blocked training since the last slot was recorded.
     """
 
     retry_s = POLL_S
@@ -130,6 +129,7 @@ class StreamingLoop:
         self.rebases = setup.config.keeps_overlap and setup.config.trains_during_slots
         self.withdrawn = False
         self.last_empty_slot: int | None = None
+        self.unbooked_s = 0.0
 
     def keep_up(self, step: int) -> int:
         """Return the step to continue from. Skipped steps do not count towards the merge weight.
@@ -255,6 +255,13 @@ class StreamingLoop:
         next_slot_of_fragment = flight.slot + len(self._loop.fragments)
         return flight.apply_at <= step or self._loop.clock.reached(step) > next_slot_of_fragment
 
+    def upload_next(self, step: int) -> None:
+        """Start to upload what the result that is due after the next step needs. The upload then runs beside that step."""
+        loop = self._loop
+        if loop.flights and (flight := loop.flights[0]).apply_at == step + 1 and not flight.is_empty:
+            sent = [flight.snapshot.values] if flight.snapshot else []
+            loop.data_path.upload(loop.fragments[flight.fragment], *sent)
+
     def await_result(self, flight: PendingSync, step: int, at_once: bool) -> Outcome:
         """Wait for a slot's outcome. During an outage it is "open", unless training cannot or need not continue."""
         if flight.landed:
@@ -334,7 +341,7 @@ class StreamingLoop:
             loop.reset_after_lost_lease()
         # A withdrawn slot has no result yet, and the previous job has recorded a landed one.
         if outcome.status != "withdrawn" and not flight.landed:
-            self._record_round(flight, outcome, flight.stall_s + time.monotonic() - began)
+            self._record_round(flight, outcome, flight.stall_s + loop.stalls.stall_since(began))
         # Both of these can end the job, so they follow the record.
         if rejected:
             self._corrections.reset_rejected()
@@ -361,7 +368,8 @@ class StreamingLoop:
     def _record_round(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
         if self.gateway:
             pace = {"stride": round(self.pace.stride, 2)} if self.pace else {}
-            self.gateway.record(flight, outcome, stall_s, **pace)
+            self.gateway.record(flight, outcome, stall_s + self.unbooked_s, **pace)
+        self.unbooked_s = 0.0
 
     def _cause_of_loss(self, flight: PendingSync, outcome: Outcome) -> Cause:
         """Name the reason for any tokens that a committed slot has neither merged nor left in the weights."""

@@ -25,6 +25,7 @@ from torchtitan_diloco.config.schema.titan_names import (
     is_user_base,
     text_models,
 )
+from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
 from torchtitan_diloco.titan.own_code.classes import (
@@ -157,6 +158,14 @@ def has_unsplit_loader(run: RunConfig) -> bool:
     from torchtitan_diloco.titan.loaders.upstream import is_splittable
 
     return not (is_splittable(inspected_base(run).dataloader) or chat_file(run.training))
+
+
+def shape_of_base(run: RunConfig) -> Shape | None:
+    """Return the shape of the user's model, or None if the settings name another one."""
+    from torchtitan_diloco.titan.model.shape import shape_of
+
+    spec = inspected_base(run).model_spec
+    return shape_of(spec.model) if (run.model.name, run.model.flavor) == (spec.name, spec.flavor) else None
 
 
 def loads_tokenizer_files(run: RunConfig) -> bool:

@@ -4,6 +4,7 @@ import logging
 import math
 import os
 import sys
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -179,6 +180,7 @@ class IslandMetrics(MetricsProcessor):
         self._inner_event: dict[str, Any] | None = None
         self._seconds = 0.0
         self._steps = 0
+        self._event_at: float | None = None  # the monotonic time of the latest ``inner`` event
         self._reported_step = 0
         self._begun_step = 0
         self._previous_step = 0  # the one that this job trained before
@@ -320,6 +322,7 @@ class IslandMetrics(MetricsProcessor):
         """Forget the steps after ``step`` that have no event yet, including the one under way."""
         self._inner_event = None
         self._seconds = 0.0
+        self._event_at = None
         self._reported_step = step
         self._steps = -1 if self._in_step else 0
         self._in_step = False
@@ -333,7 +336,7 @@ class IslandMetrics(MetricsProcessor):
         self._seconds += seconds if self._steps else 0.0
         if self._inner_event is not None and self.trace is not None:
             step_s = self._seconds / self._steps
-            optional = {"mfu": self._mfu(step_s), "deadline": self._deadline()}
+            optional = {"mfu": self._mfu(self._wall_s(step_s)), "deadline": self._deadline()}
             known = {name: value for name, value in optional.items() if value}
             if self._inner_event["step"] - self._reported_step != self._steps:  # the step number jumped
                 known["steps"] = self._steps
@@ -343,6 +346,11 @@ class IslandMetrics(MetricsProcessor):
             self._inner_event = None
             self._seconds = 0.0
             self._steps = 0
+
+    def _wall_s(self, step_s: float) -> float:
+        """Return the seconds per step since the previous event. Unlike ``step_s``, they include saves and validations."""
+        previous, self._event_at = self._event_at, time.monotonic()
+        return step_s if previous is None else (self._event_at - previous) / self._steps
 
     def _mfu(self, step_s: float) -> float:
         """Return TorchTitan's MFU as a fraction, or 0 where it is unknown: on CPUs and with quantization."""

@@ -1,4 +1,4 @@
-"""Keep the inner steps' losses on the device, and the latest batches, for the guard."""
+"""Keep the inner steps' losses and the latest batches for the guard."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torchtitan.distributed import utils as dist_utils
 
+from torchtitan_diloco.island.device_clock import Readback
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.semi_sync.guard.loss import COMPARED_STEPS
 from torchtitan_diloco.titan.api import Trainer
@@ -31,7 +32,7 @@ def island_sum(trainer: Trainer, shares: torch.Tensor) -> torch.Tensor:
 
 
 class StepLosses:
-    """Implements ``semi_sync.base.Losses``. ``add`` does not wait for the device.
+    """Implements ``semi_sync.base.Losses``. ``add`` does not wait for the device, nor ``take`` for the optimizer step.
 
     Args:
         global_model: Loads the global parameters for the duration of a context. It takes the ``reach``.
@@ -48,20 +49,19 @@ class StepLosses:
         self._global_model = global_model
         self._heartbeat = heartbeat
         self._batches: deque[Sequence[Batch]] = deque(maxlen=COMPARED_STEPS)
-        self._losses: list[torch.Tensor] = []
+        self._losses: list[Readback] = []
         self._rates: list[Any] = []
 
-    def add(self, batches: Sequence[Batch], share: torch.Tensor) -> None:
-        """Record a step before its update. ``share`` is the sum of ``own_share`` over its batches."""
+    def add(self, batches: Sequence[Batch], loss: torch.Tensor) -> None:
+        """Record a step before its update. ``loss`` is the ``island_sum`` over its batches."""
         rate = self._trainer.optimizers.optimizers[0].param_groups[0]["lr"]
-        self._rates.append(rate.clone() if isinstance(rate, torch.Tensor) else rate)
+        self._rates.append(Readback(rate.clone()) if isinstance(rate, torch.Tensor) else rate)
         self._batches.append(batches)
-        self._losses.append(share)
+        self._losses.append(Readback(loss))
 
     def take(self) -> list[tuple[float, float]]:
         losses, rates, self._losses, self._rates = self._losses, self._rates, [], []
-        values = island_sum(self._trainer, torch.stack(losses)).tolist() if losses else []
-        return list(zip(values, map(float, rates), strict=True))
+        return list(zip(map(float, losses), map(float, rates), strict=True))
 
     def compare(self, steps: int) -> tuple[list[float], list[float]]:
         return self._evaluate(list(self._batches)[-steps:]), self.along_delta(steps, 0.0)
@@ -93,11 +93,15 @@ class StepLosses:
         The next step clears their gradients.
         """
         trainer, device = self._trainer, self._trainer.device
+        modules = [module for part in trainer.model_parts for module in part.modules()]
+        owned = [(module, dict(module._buffers)) for module in modules]  # a pass may assign new tensors
         buffers = [local_part(buffer) for part in trainer.model_parts for buffer in part.buffers()]
         saved, seen = [buffer.clone() for buffer in buffers], trainer.ntokens_seen
         with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
             yield
         trainer.ntokens_seen = seen
+        for module, tensors in owned:
+            module._buffers.update(tensors)
         with torch.no_grad():
             for buffer, values in zip(buffers, saved, strict=True):
                 buffer.copy_(values)

@@ -18,6 +18,8 @@ from pathlib import Path
 from secrets import token_hex
 from threading import Lock
 
+from torchtitan_diloco.util import write_behind
+
 logger = logging.getLogger(__name__)
 
 DIRECT_BYTES = 8 << 20
@@ -60,17 +62,21 @@ class InPlaceFile:
         self._file = FileIO(os.open(path, os.O_CREAT | os.O_WRONLY, 0o666), "w")
 
     def write(self, data: bytes, durable: bool = False) -> None:
-        """Replace the contents, unless the file is closed. ``durable`` also flushes them to disk. Raises OSError."""
+        """Replace the contents, unless the file is closed or the disk refuses. ``durable`` also flushes them to disk."""
+        write_behind.write(partial(self._write, data, durable))
+
+    def _write(self, data: bytes, durable: bool) -> None:
         if self._file.closed:
             return
-        os.pwrite(self._file.fileno(), data, 0)
-        self._file.truncate(len(data))
-        if durable:
-            os.fsync(self._file.fileno())
+        with suppress(OSError):  # the disk may be full; the next write retries
+            os.pwrite(self._file.fileno(), data, 0)
+            self._file.truncate(len(data))
+            if durable:
+                os.fsync(self._file.fileno())
 
     def close(self) -> None:
         """Close the file. Idempotent."""
-        self._file.close()
+        write_behind.write(self._file.close)
 
 
 class Lines:
@@ -90,6 +96,9 @@ class Lines:
 
     def write(self, text: str) -> None:
         """Append ``text``, which must consist of complete lines."""
+        write_behind.write(partial(self._append, text))
+
+    def _append(self, text: str) -> None:
         with self._lock:
             self._kept += text.encode()
             try:
@@ -110,7 +119,8 @@ class Lines:
 
     def close(self) -> None:
         """Close the file. Idempotent."""
-        self.write("")
+        write_behind.flush()
+        self._append("")
         with self._lock:
             if self._file is not None:
                 self._file.close()
@@ -150,6 +160,7 @@ def write_whole(
 
     Raises OSError. The old file is then intact, unless only the flush of the folder failed.
     """
+    write_behind.flush()  # a checkpoint, for one, must not get ahead of the ledger
     # Use a random name: concurrent writers may be threads, or have the same pid on different machines.
     unfinished = path.with_name(f".{path.name}.{token_hex(8)}")
     try:

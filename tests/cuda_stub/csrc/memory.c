@@ -3,6 +3,7 @@
 #include <stdint.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <time.h>
 
 #include "stub.h"
 
@@ -138,12 +139,26 @@ static void invent_values(void *target, size_t size) {
     }
 }
 
+static _Thread_local double inventing_seconds;
+
+/* The time that this thread has spent making up downloads, which a real device would not take from the host. */
+double stub_download_seconds(void) { return inventing_seconds; }
+
+static double now(void) {
+    struct timespec time;
+    clock_gettime(CLOCK_MONOTONIC, &time);
+    return time.tv_sec + 1e-9 * time.tv_nsec;
+}
+
 int cudaMemcpy(void *target, const void *source, size_t size) {
     if (memory_type(target) == cudaMemoryTypeDevice) return cudaSuccess;
-    if (memory_type(source) == cudaMemoryTypeDevice)
+    if (memory_type(source) == cudaMemoryTypeDevice) {
+        double began = now();
         invent_values(target, size);
-    else
+        inventing_seconds += now() - began;
+    } else {
         memmove(target, source, size);
+    }
     return cudaSuccess;
 }
 

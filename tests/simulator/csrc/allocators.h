@@ -14,12 +14,14 @@ inline void* allocate_poisoned(size_t size) {
   return std::memset(std::aligned_alloc(64, size / 64 * 64 + 64), 0xff, size);
 }
 
-// A device allocation and its last write.
+// A device allocation, its last write and its other uses.
 struct Block {
   void* data;
   int64_t size;
   StreamId stream = 0;
   int64_t tick = 0;
+  Clock transfers;  // the latest transfer from or to pinned memory on each stream
+  Clock reads;      // the latest read by each stream
   bool in_graph_pool = is_capturing();
   bool captured = false;  // a graph holds its address, so it outlives its tensors
   bool freed = false;
@@ -44,16 +46,25 @@ inline struct DeviceAllocator : Allocator {
   void copy_data(void* to, const void* from, size_t size) const override { std::memcpy(to, from, size); }
 } device_allocator;
 
+inline void pin(const void* data, size_t size) {
+  use_device(current_device);
+  std::lock_guard lock(state.mutex);
+  require(state.pinned.emplace(static_cast<const char*>(data), size).second, "memory is pinned twice");
+}
+
+inline void unpin(const void* data) {
+  std::lock_guard lock(state.mutex);
+  state.pinned.erase(static_cast<const char*>(data));
+}
+
 inline struct PinnedAllocator : Allocator {
   static void release(void* data) {
-    std::lock_guard lock(state.mutex);
-    state.pinned.erase(data);
+    unpin(data);
     std::free(data);
   }
   DataPtr allocate(size_t size) override {
     void* data = allocate_poisoned(size);
-    std::lock_guard lock(state.mutex);
-    state.pinned.insert(data);
+    pin(data, size);
     return {data, data, release, kCPU};
   }
   void copy_data(void* to, const void* from, size_t size) const override { std::memcpy(to, from, size); }
@@ -69,7 +80,9 @@ inline struct Hooks : PrivateUse1HooksInterface {
   Allocator* getPinnedMemoryAllocator() const override { return &pinned_allocator; }
   bool isPinnedPtr(const void* data) const override {
     std::lock_guard lock(state.mutex);
-    return state.pinned.contains(data);
+    auto byte = static_cast<const char*>(data);
+    auto after = state.pinned.upper_bound(byte);
+    return after != state.pinned.begin() && byte < std::prev(after)->first + std::prev(after)->second;
   }
   // FSDP frees and restores unsharded parameters by resizing their storage.
   void resizePrivateUse1Bytes(const Storage& storage, size_t size) const override {
@@ -85,19 +98,43 @@ inline bool on_device(const Tensor& tensor) { return tensor.device().type() == k
 
 inline Block* block_of(const Tensor& tensor) { return static_cast<Block*>(tensor.storage().data_ptr().get_context()); }
 
+inline bool is_ordered_after(StreamId stream, int64_t tick) {
+  return tick <= std::max(state.streams[current_stream][stream], state.host[stream]);
+}
+
+// Every use of a block must follow its transfers on other streams. FSDP's streams share blocks, so nothing else is checked.
+inline void require_transfers_complete(Block& block) {
+  for (auto [stream, tick] : block.transfers) {
+    require(is_ordered_after(stream, tick), "stream ", current_stream, " does not wait for a transfer on stream ", stream);
+  }
+}
+
+inline void record_read(const Tensor& tensor) {
+  std::lock_guard lock(state.mutex);
+  if (auto block = block_of(tensor)) {
+    require_transfers_complete(*block);
+    block->reads[current_stream] = next_tick();
+  }
+}
+
 inline void record_write(const Tensor& tensor) {
   std::lock_guard lock(state.mutex);
   if (auto block = block_of(tensor)) {
+    require_transfers_complete(*block);
     block->stream = current_stream;
     block->tick = next_tick();
   }
 }
 
-inline void require_write_complete(const Tensor& tensor) {
+// A transfer must follow the block's last write, and an upload its reads too.
+inline void require_ready_for_transfer(const Tensor& tensor, bool to_host) {
   std::lock_guard lock(state.mutex);
   auto block = block_of(tensor);
-  auto known = std::max(state.streams[current_stream][block->stream], state.host[block->stream]);
-  require(block->tick <= known, "stream ", current_stream, " copies to the host without waiting for stream ", block->stream);
+  auto uses = to_host ? Clock() : block->reads;
+  merge(uses, {{block->stream, block->tick}});
+  for (auto [stream, tick] : uses) {
+    require(is_ordered_after(stream, tick), "stream ", current_stream, " transfers without waiting for stream ", stream);
+  }
 }
 
 // Return a tensor with the layout of another one.

@@ -36,6 +36,8 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, library) {
 PYBIND11_MODULE(_simulator, module) {
   at::RegisterPrivateUse1HooksInterface(&sim::hooks);
   module.def("set_device_count", [](int count) { sim::state.device_count = count; });
+  module.def("cudaHostRegister", [](uintptr_t data, size_t size, int) { sim::pin(reinterpret_cast<void*>(data), size); });
+  module.def("cudaHostUnregister", [](uintptr_t data) { sim::unpin(reinterpret_cast<void*>(data)); });
   module.def("backend", [](sim::BackendPtr gloo) -> sim::BackendPtr { return c10::make_intrusive<sim::Collectives>(gloo); });
   pybind11::class_<sim::Graph>(module, "Graph")
       .def(pybind11::init())

@@ -46,14 +46,18 @@ inline Tensor copy_from(const Tensor& from, const Tensor& to, bool non_blocking)
   if (!to.numel()) return to;
   auto source = host_view(from), target = host_view(to);
   bool to_host = !on_device(to);
-  to_host ? require_write_complete(from) : record_write(to);
   if (on_device(from) && on_device(to)) {
+    record_read(from);
+    record_write(to);
     capture(copy_from, from, to, non_blocking);
     target.copy_(source);
     return to;
   }
   require(!is_capturing(), "a copy between the host and the device during a capture");
+  require_ready_for_transfer(to_host ? from : to, to_host);
+  if (!to_host) record_write(to);
   count(to_host ? "bytes_to_host" : "bytes_to_device", to.nbytes());
+  if (current_stream == 0) count("bytes_on_default_stream", to.nbytes());
   if (!non_blocking || !hooks.isPinnedPtr((to_host ? to : from).storage().data())) {
     host_waits_for(clock_of(current_stream));
     target.copy_(source);
@@ -67,6 +71,7 @@ inline Tensor copy_from(const Tensor& from, const Tensor& to, bool non_blocking)
   PendingCopy copy{current_stream, next_tick(), to_host ? target : source, source.clone(), to_host};
   std::lock_guard lock(state.mutex);
   state.pending.push_back(copy);
+  if (current_stream != 0) block_of(to_host ? from : to)->transfers[current_stream] = copy.tick;
   return to;
 }
 
@@ -93,8 +98,9 @@ class HostCall {
     }
   }
 
-  void record_writes() {
+  void record_uses() {
     for (auto& [tensor, host, written] : operands_) {
+      record_read(tensor);
       if (!written) continue;
       if (host.sizes() != tensor.sizes() || host.strides() != tensor.strides()) {  // the kernel resized an output
         auto values = host.clone();
@@ -164,7 +170,7 @@ inline void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack)
   for (auto& argument : schema.arguments()) call.lower(*value++, argument);
   if (kSynchronizing.contains(schema.name())) host_waits_for(clock_of(current_stream));
   op.redispatchBoxed(DispatchKeySet(DispatchKey::CPU), stack);
-  call.record_writes();
+  call.record_uses();
   for (value = stack->end() - schema.returns().size(); value != stack->end(); value++) call.lift(*value);
 }
 

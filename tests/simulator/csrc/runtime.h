@@ -2,7 +2,9 @@
 #pragma once
 
 #include <ATen/ATen.h>
+#include <unistd.h>
 
+#include <chrono>
 #include <iostream>
 #include <list>
 #include <map>
@@ -31,7 +33,7 @@ struct State {
   std::map<StreamId, Clock> streams;
   Clock host;
   std::list<PendingCopy> pending;
-  std::set<const void*> pinned;
+  std::map<const char*, size_t> pinned;  // the sizes of the ranges, by their start
   std::map<std::string, int64_t> counters;
   std::optional<std::pair<StreamId, int64_t>> capture;  // the stream and the tick at which a capture began
 };
@@ -83,9 +85,12 @@ inline bool is_capturing() {
 
 inline Tensor bytes_of(const Tensor& tensor) { return tensor.contiguous().reshape(-1).view(kByte); }
 
+// A wait that covers all work of the default stream leaves the device idle, and counts as a drain.
 inline void host_waits_for(const Clock& clock) {
   require(!is_capturing(), "the host waits for the device during a capture");
+  use_device(current_device);
   count("host_syncs");
+  if (Clock(clock)[0] == clock_of(0)[0] && gettid() == getpid()) count("drains");
   std::list<PendingCopy> complete;  // freed after the lock, since freeing a tensor may take the GIL
   std::lock_guard lock(state.mutex);
   merge(state.host, clock);
@@ -102,7 +107,12 @@ inline void host_waits_for(const Clock& clock) {
   }
 }
 
-// An event is the clock of its stream when it was recorded.
+// An event is the clock of its stream when it was recorded, with the host's time.
+struct Event {
+  Clock clock;
+  std::chrono::steady_clock::time_point time = std::chrono::steady_clock::now();
+};
+
 struct Guard : c10::impl::DeviceGuardImplInterface {
   static Stream stream_on(Device device, StreamId id) {
     return Stream(Stream::UNSAFE, Device(kSim, device.has_index() ? device.index() : current_device), id);
@@ -132,27 +142,34 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
     return stream_on(stream.device(), std::exchange(current_stream, stream.id()));
   }
 
-  void destroyEvent(void* event, DeviceIndex) const noexcept override { delete static_cast<Clock*>(event); }
+  void destroyEvent(void* event, DeviceIndex) const noexcept override { delete static_cast<Event*>(event); }
   void record(void** event, const Stream& stream, DeviceIndex device, c10::EventFlag) const override {
     use_device(stream.device_index());
     destroyEvent(*event, device);
-    *event = new Clock(clock_of(stream.id()));
+    *event = new Event{clock_of(stream.id())};
   }
   void block(void* event, const Stream& stream) const override {
     std::lock_guard lock(state.mutex);
-    if (event) merge(state.streams[stream.id()], *static_cast<Clock*>(event));
+    if (event) merge(state.streams[stream.id()], static_cast<Event*>(event)->clock);
   }
 
+  double elapsedTime(void* start, void* end, DeviceIndex) const override {
+    std::chrono::duration<double, std::milli> elapsed = static_cast<Event*>(end)->time - static_cast<Event*>(start)->time;
+    return elapsed.count();
+  }
+
+  // The device is as slow as CUDA allows: an event is complete only once the host has waited for it or for later work.
   bool queryEvent(void* event) const override {
-    synchronizeEvent(event);
-    return true;
+    std::lock_guard lock(state.mutex);
+    auto is_complete = [](auto& entry) { return entry.second <= state.host[entry.first]; };
+    return !event || std::ranges::all_of(static_cast<Event*>(event)->clock, is_complete);
   }
   bool queryStream(const Stream& stream) const override {
     synchronizeStream(stream);
     return true;
   }
   void synchronizeEvent(void* event) const override {
-    if (event) host_waits_for(*static_cast<Clock*>(event));
+    if (event) host_waits_for(static_cast<Event*>(event)->clock);
   }
   void synchronizeStream(const Stream& stream) const override {
     use_device(stream.device_index());

@@ -8,7 +8,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
 from tests.helpers import held_out_run, tiny
-from torchtitan_diloco.island.staging import KeptCopy, local_shard
+from torchtitan_diloco.island.staging import local_shard
+from torchtitan_diloco.titan.checkpoint.kept_copy import KeptCopy
 
 
 def test_each_save_has_the_values_of_its_moment_in_the_memory_of_the_last() -> None:

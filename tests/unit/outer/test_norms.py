@@ -4,14 +4,14 @@ import pytest
 import torch
 
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.kernels.tiles import piece_length
+from torchtitan_diloco.outer.kernels.tiles import PIECE
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
 
 
 def test_norms_cover_all_tiles():
-    anchor, delta = torch.randn(2, piece_length() * 3 // 2)
+    anchor, delta = torch.randn(2, PIECE * 3 // 2)
     norm = float(delta.double().norm())
     fragments = whole_model([TensorSpec("weight", tuple(anchor.shape), anchor.dtype)])
     state = OuterState.found(fragments, OuterSGD(0.5, 0.5, nesterov=True), [anchor])

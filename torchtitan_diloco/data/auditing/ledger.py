@@ -23,13 +23,13 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.data.auditing.history import committed_ends, is_entry
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.folder import IslandPaths
+from torchtitan_diloco.util import write_behind
 from torchtitan_diloco.util.files import InPlaceFile, Lines
 
 Ranges = Mapping[str, tuple[int, int]]
@@ -85,8 +85,7 @@ class Ledger:
         """Record all samples trained on since the last committed slot, replacing the previous record."""
         self._open = dict(streams)
         text = json.dumps({"lineage": self._lineage, "streams": self._open}, separators=(",", ":")) + "\n"
-        with suppress(OSError):  # the disk may be full; the next step retries
-            self._reading.write(text.encode())
+        self._reading.write(text.encode())
 
     def drop(self, cause: str) -> None:
         """Record that the uncommitted reads are no longer part of the weights."""
@@ -125,6 +124,7 @@ class Ledger:
 
     def reached(self) -> dict[str, int]:
         """Return the furthest position of each stream known to this island."""
+        write_behind.flush()
         ends: dict[str, int] = {}
         for entry in filter(None, _entries(self._path)):
             if entry["kind"] == "rollback":  # what was read beyond its positions is unread again

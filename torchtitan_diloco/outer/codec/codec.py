@@ -235,17 +235,16 @@ class Plan:
             check_flat(error, torch.float32, self.numel)
             if not isinstance(values, torch.Tensor):
                 raise ValueError("computing the encoding error requires values to be a tensor")
-        if isinstance(values, torch.Tensor):
 
-            def encode(here: slice) -> None:
-                self.encode_tile(
-                    here, values[here], buffer, seed, None if error is None else error[here], first
-                )
+        def encode(here: slice) -> None:
+            if isinstance(values, torch.Tensor):
+                lost = None if error is None else error[here]
+                self.encode_tile(here, values[here], buffer, seed, lost, first)
+            else:
+                read = partial(values.read, slice(first + here.start, first + here.stop))
+                self.encode_tile(here, read, buffer, seed, first=first)
 
-            return self._each_tile(encode)
-        for here in self.tiles():  # in order, since reading may add to sums
-            read = partial(values.read, slice(first + here.start, first + here.stop))
-            self.encode_tile(here, read, buffer, seed, first=first)
+        self._each_tile(encode)
 
     def encode_tile(
         self,

@@ -35,17 +35,24 @@ MIN_SPREAD_VALUES = 1 << 19
 """Number of values below which starting threads costs more than it saves."""
 
 _STARTING = threading.Lock()
+_cores = 1
+_in_pool = threading.local()
 
 
-def piece_length() -> int:
-    """Return the tile size across all of torch's threads."""
-    return PIECE * torch.get_num_threads()
+def use_cores(cores: int) -> None:
+    """Spread tiles over this many threads even if torch has fewer, as it has under torchrun."""
+    global _cores
+    _cores = cores
 
 
-def pieces(whole: slice) -> Iterator[slice]:
-    """Split ``whole`` into tiles. The last may be shorter."""
-    for start in range(whole.start, whole.stop, piece_length()):
-        yield slice(start, min(start + piece_length(), whole.stop))
+def thread_count() -> int:
+    """Return the threads over which the calling thread may spread its work. That is one within a pool."""
+    return 1 if vars(_in_pool) else max(torch.get_num_threads(), _cores)
+
+
+def pieces(numel: int) -> list[slice]:
+    """Split ``numel`` values into tiles. The last may be shorter."""
+    return [slice(start, min(start + PIECE, numel)) for start in range(0, numel, PIECE)]
 
 
 class LazyTiles(Iterator[slice]):
@@ -84,7 +91,7 @@ def regrouped(jobs: Iterable[Job], numel: int) -> list[tuple[slice, list[Callabl
         else:
             tiles.append((here, [fill]))
     done = tiles[0][0].start if tiles else numel
-    return [*((slice(start, min(start + PIECE, done)), []) for start in range(0, done, PIECE)), *tiles]
+    return [*((here, []) for here in pieces(done)), *tiles]
 
 
 class Values(Protocol):
@@ -101,7 +108,7 @@ class Values(Protocol):
     def spare(self) -> torch.Tensor | None: ...
 
     def read(self, here: slice, out: torch.Tensor) -> None:
-        """Write the values at ``here`` to ``out``, of that length."""
+        """Write the values at ``here`` to ``out``, of that length. Threads may read different tiles at once."""
 
 
 class Concatenated:
@@ -140,19 +147,23 @@ class Flat(Concatenated):
 def whole(values: Values) -> torch.Tensor:
     """Materialize the values in their spare buffer, or else in a new float32 tensor."""
     out = buffer_pool.empty(values.numel) if values.spare is None else values.spare
-    for here in pieces(slice(0, values.numel)):
-        values.read(here, out[here])
+    each_piece(lambda here: values.read(here, out[here]), values.numel)
     return out
+
+
+def each_piece[Result](function: Callable[[slice], Result], numel: int) -> list[Result]:
+    """Return ``function`` of each tile of ``numel`` values, computed as by ``spread``."""
+    return spread(function, pieces(numel), numel)
 
 
 def spread[Item, Result](
     function: Callable[[Item], Result], items: Sequence[Item], numel: int
 ) -> list[Result]:
-    """Return ``function`` of each item, computed on as many threads as torch has. The items cover ``numel`` values.
+    """Return ``function`` of each item, computed on ``thread_count`` threads. The items cover ``numel`` values.
 
     Items start in order. After an error no further one starts, and the error is raised when the others have ended.
     """
-    threads = min(torch.get_num_threads(), TILE_THREADS)
+    threads = min(thread_count(), TILE_THREADS)
     if threads == 1 or len(items) < 2 or numel < MIN_SPREAD_VALUES:
         return [function(item) for item in items]
     pending = deque(enumerate(items))
@@ -217,6 +228,7 @@ def _pool(pid: int, name: str, threads: int) -> ThreadPoolExecutor:
 
 def _use_one_thread(default: int) -> None:
     """Limit torch to the calling thread. That also changes the default of new threads, which another thread restores."""
+    _in_pool.is_member = True
     with _STARTING:
         torch.get_num_threads()  # a thread's first call applies the default, and would undo the limit
         torch.set_num_threads(1)

@@ -25,7 +25,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.codec import Codec, Plan, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles, pool_of
+from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles, pool_of, thread_count
 from torchtitan_diloco.outer.merge.cost import is_serial, memory_limit, working_bytes
 from torchtitan_diloco.outer.merge.linear import Destination, Sum, decode_sums, encode_sums, radial
 from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment, group_tensors
@@ -377,14 +377,14 @@ def _average_moment(
 
 
 def run_in_order[T](jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> Iterator[T]:
-    """Run (bytes needed, function) pairs on as many threads as torch has, and yield the results in order.
+    """Run (bytes needed, function) pairs on ``thread_count`` threads, and yield the results in order.
 
     The jobs whose results have not been consumed need at most ``memory`` together. A larger job runs alone.
 
     Matrix products and sums round differently with the number of threads that share them. Each job therefore gets one
     thread, and the result is the same on a machine's one core as on all of them.
     """
-    threads = torch.get_num_threads()
+    threads = thread_count()
     if threads == 1:
         yield from (job() for _, job in jobs)
         return

@@ -122,6 +122,8 @@ class Entry:
         loop.follow_run(run.change.amendments, loop.tokens_of_run() if plan.recounts_tokens else None)
         loop.moments.heal(loop.outer, plan.replaced)
         self.adopt(plan, run, sent, step)
+        if loop.setup.background:
+            loop.reserve_buffers()  # adopting has released the spare ones
         return plan.step
 
     def decide(self, step: int, run: RunFacts | None) -> EntryPlan:

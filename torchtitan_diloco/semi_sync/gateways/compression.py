@@ -1,6 +1,5 @@
 """Encode, decode and average payloads on the gateways, each for its own part."""
 
-import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, cast
@@ -52,8 +51,7 @@ class ShardedCompressor(Compressor):
         parts = self._storage.parts[fragment]
         squares = self._storage.pool.run({p.rank: (ShardedCompressor._encode_part, *call, p) for p in parts})
         if isinstance(delta, PseudoGradient):
-            delta.square = sum(squares)
-            delta.finite &= math.isfinite(delta.square)
+            delta.squares = {part.start: square for part, square in zip(parts, squares, strict=True)}
         if residual is not None:
             self._candidates[fragment] = delta.spare  # the gateways have overwritten the delta with its error
         return payload

@@ -16,7 +16,6 @@ from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import PaceKeeper, StreamingLoop
-from torchtitan_diloco.util.runtime import time
 
 
 @register_semi_sync("diloco")
@@ -73,6 +72,7 @@ class DiLoCo(OuterLoop):
         if loop.budget and loop.complete():
             loop.drop_unmerged_steps()
             step = max(step, loop.clock.last_step)
+        self.syncs.upload_next(step)
         loop.token_account.publish()
         return step
 
@@ -98,8 +98,12 @@ class DiLoCo(OuterLoop):
         return True
 
     def _send_checked(self, slot: int, step: int) -> bool:
-        with self.loop.busy_with("send"):
-            if self.syncs.check_loss(step, slot).action == "defer":
+        loop = self.loop
+        with loop.busy_with("send"):
+            began = loop.stalls.start()
+            verdict = self.syncs.check_loss(step, slot)
+            self.syncs.unbooked_s += loop.stalls.stall_since(began)
+            if verdict.action == "defer":
                 return False
             self.send(slot)
         return True
@@ -118,7 +122,7 @@ class DiLoCo(OuterLoop):
     def send(self, slot: int) -> None:
         """Send the pseudo-gradient of the slot's fragment: anchor - local parameters."""
         loop = self.loop
-        began = time.monotonic()
+        began = loop.stalls.start()
         index = loop.clock.fragment_of(slot)
         fragment = loop.fragments[index]
         flight = PendingSync(slot, index, apply_at=loop.clock.due(slot) + self.setup.config.overlap)
@@ -127,7 +131,7 @@ class DiLoCo(OuterLoop):
         flight.vouched = verdict.vouched
         # Steps that continue from withheld weights are as suspect as those, so the result replaces them too.
         if self.syncs.rebases and not flight.withheld:
-            local = loop.data_path.gather(fragment, loop.snapshots.take(flight).copy)
+            local = loop.data_path.gather(fragment, loop.snapshots.take(flight))
         else:
             local = loop.data_path.capture(fragment)
         moments = loop.moments.capture(index, slot)
@@ -138,7 +142,7 @@ class DiLoCo(OuterLoop):
         if gateway := self.syncs.gateway:
             # The data path collects the ranks' shards, possibly while the island trains on.
             gateway.offer(flight, lambda anchor: PseudoGradient(fragment, anchor, local()), moments)
-        flight.stall_s = time.monotonic() - began
+        flight.stall_s = loop.stalls.stall_since(began)
 
     def apply(self, step: int, at_once: bool = False) -> int:
         """Wait for the due results (all, with ``at_once``) and apply them. Return the step to continue from."""
@@ -148,11 +152,11 @@ class DiLoCo(OuterLoop):
             at_once = at_once or step >= loop.clock.last_step  # a result may have spent the token budget
             if not (at_once or self.syncs.is_due(flight, step)):
                 break
-            began = time.monotonic()
+            began = loop.stalls.start()
             outcome = self.syncs.await_result(flight, step, at_once)
             if outcome.status == "open":
                 self.syncs.snapshot_overdue(step)
-                flight.stall_s += time.monotonic() - began
+                flight.stall_s += loop.stalls.stall_since(began)
                 return step
             with self.setup.drain.during("apply"):
                 step = self.settle(outcome, step, began)
@@ -164,7 +168,7 @@ class DiLoCo(OuterLoop):
         Args:
             outcome: The outcome of its slot, which the gateway has already applied to the outer state.
             step: The island's last inner step.
-            began: The monotonic time at which the island began to wait for the outcome.
+            began: The result of ``LoopState.stalls.start`` when the island began to wait for the outcome.
         """
         flight = self.loop.flights.pop(0)
         if outcome.status == "committed":
@@ -231,7 +235,7 @@ class DiLoCo(OuterLoop):
             loop.flights.sort(key=lambda each: each.landed)  # ``settle`` takes the first
             outcome = self.syncs.withdraw(flight, step)
             if not flight.landed:
-                self.settle(outcome, step, time.monotonic())
+                self.settle(outcome, step, loop.stalls.start())
         loop.flights.sort(key=lambda each: each.slot)
         if loop.budget and loop.complete():  # the next job will find the run finished, and change nothing
             loop.drop_unmerged_steps()

@@ -29,7 +29,7 @@ from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.errors import Absent, UserError, unwritable
 from torchtitan_diloco.exchange.hub_client.state_transfer import EarlyDownload
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
-from torchtitan_diloco.island.staging import KeptCopy, local_shard
+from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.rollback import Rollback
@@ -43,6 +43,7 @@ from torchtitan_diloco.store.folder import MILESTONES, RunPaths, step_name
 from torchtitan_diloco.store.milestones import MilestoneWriter
 from torchtitan_diloco.store.outer_state import Allocate, OuterParts, State
 from torchtitan_diloco.titan.checkpoint.fused_weights import keep_qkv_sharded
+from torchtitan_diloco.titan.checkpoint.kept_copy import KeptCopy
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 from torchtitan_diloco.titan.checkpoint.model_check import check_resume
 from torchtitan_diloco.titan.checkpoint.optimizer_state import (
@@ -154,7 +155,7 @@ class IslandCheckpointManager(WarmStart):
         )
         self._finisher = ThreadPoolExecutor(1, "checkpoint")
         if self.async_mode != AsyncMode.DISABLED:
-            self.stager = KeptCopy(pinned=self.async_mode == AsyncMode.ASYNC_WITH_PINNED_MEM)
+            self.stager = KeptCopy()
 
     def connect(
         self, outer_state: Callable[[], State], taken: Callable[[], int], trace: Trace, drain: DrainFlag
@@ -301,12 +302,21 @@ class IslandCheckpointManager(WarmStart):
         dims = getattr(self.states[TRAIN_STATE], "parallel_dims", None)
         return self._ranks.size // (dims.tp * dims.pp) if dims is not None else self._ranks.size
 
-    @torch.no_grad()
-    def _is_finite(self) -> bool:
-        """Return whether all parameters, buffers and moments are finite on all ranks. Collective."""
+    def reserve_copy(self) -> None:
+        """Prepare the host memory of asynchronous saves while the island trains."""
+        if self.enable and not self.load_only and isinstance(self.stager, KeptCopy):
+            self.stager.reserve(self._trained_tensors())
+
+    def _trained_tensors(self) -> list[torch.Tensor]:
         tensors = [t for part in self.states[MODEL].model for t in (*part.parameters(), *part.buffers())]
         for optimizer in self.states[OPTIMIZER].optimizers:
             tensors += [t for state in optimizer.state.values() for t in state.values() if torch.is_tensor(t)]
+        return tensors
+
+    @torch.no_grad()
+    def _is_finite(self) -> bool:
+        """Return whether all parameters, buffers and moments are finite on all ranks. Collective."""
+        tensors = self._trained_tensors()
         held = [t for t in map(local_shard, tensors) if t.is_floating_point() and t.numel()]
         # A finite sum implies finite terms, so one device synchronization checks all tensors.
         sums = [t.sum(dtype=torch.float32) for t in held]

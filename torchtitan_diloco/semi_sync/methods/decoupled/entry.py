@@ -18,7 +18,7 @@ import torch
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.transport import Joined
-from torchtitan_diloco.island.sharding import Shards
+from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.entry.ranks import Entry
@@ -159,7 +159,7 @@ class DecoupledEntry(Entry):
         """Encode a merged delta again. Encoding is deterministic, so this leaves the residual of the merged payload."""
         loop = self._loop
         index = delta.fragment
-        gather = loop.data_path.gather(loop.fragments[index], values.copy)
+        gather = loop.data_path.gather(loop.fragments[index], values)
         moments = loop.moments.capture(index, index)
         if loop.gateway:
             loop.gateway.encode_again(delta, gather, moments)

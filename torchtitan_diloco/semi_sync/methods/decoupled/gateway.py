@@ -14,6 +14,7 @@ from torchtitan_diloco.exchange.hub_client.state_transfer import Replayed
 from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcome, Waiting
 from torchtitan_diloco.island.data_path import Gather, completed, gathered
 from torchtitan_diloco.outer import buffers
+from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import averaged_names
 from torchtitan_diloco.outer.history.amendments import Amendment, Changes
 from torchtitan_diloco.outer.history.lineage import have_diverged
@@ -21,6 +22,7 @@ from torchtitan_diloco.outer.outcome import Failure
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.samples.assignment import furthest
+from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.slots import ENDLESS, new_averages
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.budget import MergedTokens
@@ -32,6 +34,7 @@ from torchtitan_diloco.semi_sync.methods.decoupled.uplink import MomentForecast,
 from torchtitan_diloco.semi_sync.pending import trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S
 from torchtitan_diloco.store.tape import TapeWriter, has_fused_rda, has_guard_slots
+from torchtitan_diloco.util import write_behind
 from torchtitan_diloco.util.durations import UsualDuration
 from torchtitan_diloco.util.runtime import time
 
@@ -81,8 +84,8 @@ class Sent:
     """A submission that no applied slot has consumed yet. ``receipt`` is the hub's response once a slot has.
 
     ``abandoned`` means that it has become too stale, and that the island reads its samples again. ``resets`` is
-    ``DeltaGuard.resets`` when it was sent, and ``report`` is set once it is encoded. ``withheld`` means that the guard
-    has kept the island's progress out of it.
+    ``DeltaGuard.resets`` when it was sent, and ``report`` and ``header.finite`` are set once it is encoded. ``withheld``
+    means that the guard has kept the island's progress out of it.
     """
 
     header: Header
@@ -366,7 +369,6 @@ class Gateway:
         self,
         index: int,
         delta: Gather | None,
-        finite: bool,
         step: int,
         chosen: tuple[str, ...] = (),
         **moments: Gather,
@@ -385,7 +387,7 @@ class Gateway:
             slot,
             loop.counters,
             version=min(self._bases[index], state.version),
-            finite=finite,
+            finite=True,
             moments=chosen,
             asked=self.amendments_for(slot),
             **loop.data.header(outer, index, loop.counters.steps[index], loop.own_interval(slot)),
@@ -437,7 +439,10 @@ class Gateway:
             steps = max(steps, earlier.report.steps)
         sent.report = guard.report(index, norm, steps, content.version, [content.anchor], content.vouched)
         moments = {name: gathered(moment) for name, moment in content.moments.items()}
+        flats = (values.spare, *moments.values())
+        sent.header = replace(sent.header, finite=all(all(map_parts(is_finite, flat)) for flat in flats))
         payload = wire.encode(index, slot, values, **moments)
+        write_behind.flush()  # the token account must have a delta before it leaves
         if slot < self.loop.clock.slots:
             self.transport.submit(replace(sent.header, guard=sent.report), payload)
         if self._stopping:  # free the error feedback, which the next incarnation computes again
@@ -456,7 +461,7 @@ class Gateway:
                 "send", step, fragment=index, base=self._bases[index], steps=0, tokens=0, asked={}
             )
         else:
-            self.send(index, None, finite=True, step=step)
+            self.send(index, None, step)
 
     def restart(self, index: int) -> None:
         """Record that a fragment was overwritten with its anchor."""

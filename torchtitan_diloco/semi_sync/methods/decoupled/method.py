@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
@@ -10,6 +11,7 @@ import torch
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import LineageSuperseded
 from torchtitan_diloco.island.data_path import gathered
+from torchtitan_diloco.island.staging import Staged
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.data.leased import DUPLICATE
@@ -18,7 +20,7 @@ from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
 from torchtitan_diloco.semi_sync.methods.decoupled.state import DecoupledState
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Progress
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-from torchtitan_diloco.util.runtime import time
+from torchtitan_diloco.util.runtime import in_background, time
 
 EXIT_S = 10.0  # kept free of uploads before the job ends
 
@@ -50,6 +52,7 @@ class Decoupled(OuterLoop):
         self._in_flight: dict[int, Progress] = {}  # the outstanding deltas
         self._awaited: set[int] = set()  # those of them that hold progress
         self._waits = False  # see ``Plan.waits``
+        self._checks: list[Future[bool]] = []  # see ``_check_finite``
 
     @property
     def _joined_gateway(self) -> Gateway:
@@ -79,12 +82,13 @@ class Decoupled(OuterLoop):
     def turn(self, step: int) -> int:
         """Carry out the gateway's next plan on all ranks. Return the step to continue from."""
         loop = self.loop
+        self._finish_checks()
         try:
             plan: Plan = loop.session_calls.wait(lambda: self._complete_plan(step), "offer")
         except LineageSuperseded as reason:
             self._waits = False
             return self._rejoin(step, str(reason))
-        began = time.monotonic()
+        began = loop.stalls.start()
         is_outdated = plan.guard_slots and self._inform_guard(plan, step)
         self._follow_run(plan)
         with self.setup.drain.during("apply"):
@@ -92,8 +96,9 @@ class Decoupled(OuterLoop):
         self._account_for_results(plan)
         with self.setup.drain.during("snapshot"):
             self._send_due(plan, step, is_outdated)
+        stall_s = loop.stalls.stall_since(began)
         if loop.gateway:
-            loop.gateway.end_turn(time.monotonic() - began)
+            loop.gateway.end_turn(stall_s)
         loop.token_account.publish()
         return plan.step
 
@@ -206,15 +211,12 @@ class Decoupled(OuterLoop):
         """Copy a fragment to the host, and hand its unsent progress and the ``chosen`` moments to the gateway."""
         loop = self.loop
         fragment = loop.fragments[index]
-        local = loop.parameters.stage_for_rebase(fragment)
+        local = loop.parameters.stage(fragment)
         moments = {name: m.stage(fragment) for name, m in loop.moments.sent(index, index, chosen).items()}
-        staged = [values for shards in (local, *moments.values()) for values in shards.values()]
-        is_rank_finite = all(map(is_finite, staged))
-        finite = not loop.group.any(not is_rank_finite)
         progress = Progress(loop.references[index], local)
         self._in_flight[index] = progress
         delta = loop.data_path.gather(fragment, progress.delta)
-        gathers = {name: loop.data_path.gather(fragment, shards.copy) for name, shards in moments.items()}
+        gathers = {name: loop.data_path.gather(fragment, shards) for name, shards in moments.items()}
         loop.references[index] = local
         loop.off_anchor.add(index)
         self._awaited.add(index)
@@ -222,9 +224,29 @@ class Decoupled(OuterLoop):
             # The number is on disk before the hub can see it, so that a crash cannot have a restored delta merged
             # twice.
             loop.saved_progress.sending(index, loop.gateway.number(index))
-            loop.gateway.send(index, delta, finite, step, chosen, **gathers)
+            loop.gateway.send(index, delta, step, chosen, **gathers)
         loop.counters.reset(index)
-        if not finite:
+        self._check_finite([local, *moments.values()])
+
+    def _check_finite(self, sent: list[Staged]) -> None:
+        """Reset the island unless these values are finite. A GPU checks a step later, instead of awaiting the download."""
+
+        def check() -> bool:
+            return all(is_finite(staged.flat()) for staged in sent)
+
+        if torch.accelerator.is_available():
+            self._checks.append(in_background(check))
+        else:
+            self._reset_unless(check())
+
+    def _finish_checks(self) -> None:
+        checks, self._checks = self._checks, []
+        if checks:
+            self._reset_unless(all(check.result() for check in checks))
+
+    def _reset_unless(self, is_rank_finite: bool) -> None:
+        loop = self.loop
+        if loop.group.any(not is_rank_finite):
             loop.reset_damaged("non_finite")
             loop.data.discard(self.outer)
 
@@ -254,6 +276,7 @@ class Decoupled(OuterLoop):
         # There is nothing to add if the island has not joined, or has paused already.
         if not loop.session_calls.ask(lambda _: gateway is not None and loop.saved_progress.deltas is None):
             return
+        self._finish_checks()
         verdict = self.corrections.check_loss(step, loop.next_slot, may_exit=False)
         # Withheld progress stays in the checkpoint, for the next job to judge.
         can_send = loop.hub_keeps_deltas and verdict.action == "send"

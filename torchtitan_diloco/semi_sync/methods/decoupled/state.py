@@ -1,7 +1,7 @@
 """The state that a decoupled island's turns share with its entry into the run."""
 
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
-from torchtitan_diloco.island.sharding import Shards
+from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway

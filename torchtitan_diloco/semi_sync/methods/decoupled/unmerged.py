@@ -11,9 +11,12 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from torchtitan_diloco.island.sharding import Shards
+from torchtitan_diloco.island.staging import Shards, Staged
+from torchtitan_diloco.outer.fragments import Piece
 from torchtitan_diloco.outer.history.lineage import have_diverged
 from torchtitan_diloco.outer.history.rollback import generation_of
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.kernels.tiles import pieces, spread
 from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.files import write_whole
@@ -29,15 +32,26 @@ class Progress:
     reference: Shards
     local: Shards
 
-    def delta(self) -> Shards:
+    def delta(self) -> Staged:
         """Return reference - local. The data path calls this on its own thread, while the island trains on.
 
         As in ``PseudoGradient``, the reference is rounded to the training dtype, and an averaged buffer has its local values.
         """
-        return {
-            piece: values if piece.spec.is_averaged else self.reference[piece].to(piece.spec.dtype) - values
-            for piece, values in self.local.items()
-        }
+        shapes = {piece: values.shape for piece, values in self.local.items()}
+        numel = sum(shape.numel() for shape in shapes.values())
+        delta = Staged(buffer_pool.empty(numel), shapes)
+
+        def subtract(tile: tuple[Piece, slice]) -> None:
+            piece, here = tile
+            local = self.local[piece].reshape(-1)[here]
+            out = delta[piece].view(-1)[here]
+            if piece.spec.is_averaged:
+                out.copy_(local)
+            else:
+                torch.sub(self.reference[piece].reshape(-1)[here].to(piece.spec.dtype), local, out=out)
+
+        spread(subtract, [(piece, here) for piece in shapes for here in pieces(shapes[piece].numel())], numel)
+        return delta
 
 
 class SavedDelta(Struct, frozen=True):

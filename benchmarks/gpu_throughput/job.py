@@ -1,0 +1,54 @@
+"""What the benchmark tells a trainer, and what the trainer reports."""
+
+import os
+from typing import Any
+
+from msgspec import Struct
+
+VARIABLE = "GPU_THROUGHPUT"
+SEQ_LEN = 2048
+SYNC_EVERY = 20
+WARM_STEPS = 2
+"""The steps that compile the model. They end before any result is applied."""
+
+
+def is_stub() -> bool:
+    return "CUDA_STUB_MEMORY" in os.environ
+
+
+class Job(Struct, kw_only=True):
+    """One island of an arm. ``settings`` are this package's, and ``fault_tolerance`` TorchFT's."""
+
+    folder: str
+    flavor: str
+    layers: int | None
+    batch: int
+    steps: int
+    has_graphs: bool = False
+    is_peer: bool = False
+    has_peer: bool = False
+    settings: dict[str, Any] = {}
+    fault_tolerance: dict[str, Any] = {}
+
+
+class Measured(Struct, kw_only=True):
+    """Rank 0's steps and its peak memory.
+
+    Attributes:
+        numbers: The trainer's number of each step.
+        compute_s: From the start of each forward pass to the end of its optimizer step.
+        gap_s: From there to the start of the next forward pass.
+        save_bytes: The part of the host's and of the pinned memory that holds the copy for a save.
+    """
+
+    device: str
+    parameters: int
+    flops_per_token: int
+    peak_flops: float
+    numbers: list[int]
+    compute_s: list[float]
+    gap_s: list[float]
+    device_bytes: int
+    host_bytes: int
+    pinned_bytes: int
+    save_bytes: int
