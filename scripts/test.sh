@@ -4,6 +4,7 @@
 #   test.sh ARGS                     the quick and CI tiers in one process, with pytest's ARGS, such as a folder
 #   test.sh --ci [ARGS]              the tests that CI adds to the quick tier
 #   test.sh --full [ARGS]            all tiers; the tests that bound elapsed time run last, and alone
+#   test.sh --gpu [ARGS]             the scenarios for one GPU; they skip on a machine without one
 #   test.sh --sweep [ARGS]           long sweeps over new seeds
 # With --full, --continue leaves out the tests that passed since the same command last ran without it.
 set -euo pipefail
@@ -17,7 +18,7 @@ refuse() {
 mode="" continuing="" arguments=()
 for word in "$@"; do
     case "$word" in
-    --ci | --full | --sweep)
+    --ci | --full | --gpu | --sweep)
         [ -z "$mode" ] || refuse "$mode and $word exclude each other; give one of them"
         mode="$word"
         ;;
@@ -77,6 +78,9 @@ run_full_tier() {
 case "$mode" in
 --full) run_full_tier ;;
 --ci) run_pytest --tiers ci "${parallel[@]}" "${arguments[@]}" ;;
+--gpu)
+    DILOCO_TEST_NEEDS_GPU=1 run_pytest tests/integration/accelerator -m gpu -k on-gpu -n "$DILOCO_TEST_WORKERS" "${arguments[@]}"
+    ;;
 --sweep) DILOCO_SEED="${DILOCO_SEED:-random}" run_pytest --tiers sweep "${parallel[@]}" "${arguments[@]}" ;;
 *) if [ "$#" = 0 ]; then run_pytest --tiers quick "${parallel[@]}"; else run_pytest --tiers quick,ci "$@"; fi ;;
 esac

@@ -73,7 +73,9 @@ class Arm:
             self._start_island(island, ranks)
 
     def _start_island(self, island: int, ranks: int) -> None:
-        job = replace(self._job, is_peer=island > 0, has_peer=self._islands > 1, settings={"island.id": island})
+        job = replace(
+            self._job, is_peer=island > 0, has_peer=self._islands > 1, settings={"island.id": island}
+        )
         if self._kind.function == "torchft":
             job = replace(job, fault_tolerance=self._kind.settings)
         if job.is_peer:

@@ -8,5 +8,7 @@ from tests.cuda_stub import build
 if problem := build.missing_tool() or (not sys.argv[1:] and __doc__):
     sys.exit(problem)
 variables = build.environment()
-variables["PYTHONPATH"] = os.pathsep.join(filter(None, [variables["PYTHONPATH"], os.environ.get("PYTHONPATH")]))
+variables["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [variables["PYTHONPATH"], os.environ.get("PYTHONPATH")])
+)
 os.execvpe(sys.argv[1], sys.argv[1:], os.environ | variables)

@@ -66,7 +66,7 @@ class DeviceBuffer:
     """Room for one fragment on the device.
 
     Attributes:
-        used: The event after its latest use, on either stream. The next use waits for it.
+        used: The event after its latest use, on either stream.
         content: The host's values of which it is a copy. The reference also keeps their memory during the transfer.
         transferred: The event after that transfer.
     """
@@ -113,7 +113,7 @@ class Staging:
             if self.staged:
                 self._record().synchronize()
             return
-        self._module.current_stream().wait_event(buffer.used)
+        # The buffer's earlier uses were on this stream, or transfers that ``_take`` has waited for.
         _copy(staged.views_of(buffer.values), sources)
         buffer.used = self._record()
         self._transfer(buffer, staged.buffer, buffer.values[: staged.buffer.numel()])

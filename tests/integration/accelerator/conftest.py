@@ -17,6 +17,9 @@ GPUS = visible_gpus(
 )
 
 
+DEVICES = ["simulated", "on-gpu"] if GPUS.names or os.environ.get("DILOCO_TEST_NEEDS_GPU") else ["simulated"]
+
+
 @pytest.fixture(scope="session")
 def simulator() -> dict[str, str]:
     """The environment of a machine with eight simulated devices."""
@@ -27,10 +30,12 @@ def simulator() -> dict[str, str]:
     return environment
 
 
-@pytest.fixture(scope="session", params=["simulated", *(["gpu"] if GPUS.names else [])])
+@pytest.fixture(scope="session", params=DEVICES)
 def shared_suite(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Suite:
     if request.param == "simulated":
         environment = request.getfixturevalue("simulator")
+    elif not GPUS.names:
+        pytest.skip("needs a GPU")
     else:
         environment = {"CUDA_VISIBLE_DEVICES": ",".join(map(str, range(len(GPUS.names))))} | GPUS.environment
     return Suite(tmp_path_factory.mktemp(request.param), environment, timeout_s=300)

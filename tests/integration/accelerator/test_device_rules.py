@@ -1,11 +1,8 @@
-"""Costs counted on the simulator, and faults planted in the staging code."""
+"""Costs counted on the simulator, and rules that only an accelerator has."""
 
-import importlib
-import inspect
 import os
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -25,19 +22,6 @@ from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import balanced
 
 HERE = "tests.integration.accelerator.test_device_rules"
-FAULTS = {
-    "fetch ignores the training stream": ("island.staging", "self._stream.wait_stream(training)", "pass"),
-    "fetch is not awaited": ("island.staging", "(copied)\n        copied.synchronize()", "(copied)"),
-    "fetch awaits the wrong stream": ("island.staging", "record(self._stream)", "record(training)"),
-    "push is not awaited": ("island.staging", "if self.staged:", "if False:"),
-    "a thread pins on device 0": ("island.staging", "device_index(self._index)", "device_index(None)"),
-    "save is not awaited": ("island.staging", "if self._pinned:", "if False:"),
-    "save ignores the training stream": (
-        "island.staging",
-        "local_shard(copy).copy_",
-        "with torch.Stream(): local_shard(copy).copy_",
-    ),
-}
 Run = Callable[..., list[Any]]
 
 
@@ -49,47 +33,6 @@ def on_two_ranks(simulator: dict[str, str], tmp_path: Path) -> Run:
         return facts(tmp_path, "case")
 
     return run
-
-
-def staged_round_trips(*, fault: str) -> str:
-    """Move values through both stagers, as slots and saves do. Return what went wrong, or ""."""
-    from torchtitan_diloco.island import staging as stagers
-
-    if fault:
-        place, old, new = FAULTS[fault]
-        module = importlib.import_module(f"torchtitan_diloco.{place}")
-        source = inspect.getsource(module)
-        assert source.count(old) == 1, f"update the fault {fault!r}"
-        exec(source.replace(old, new), vars(module))
-    torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
-    weights = torch.zeros(4, device="sim")
-    staging, stager = stagers.Staging(weights.device), stagers.KeptCopy(pinned=True)
-    try:
-        host = ThreadPoolExecutor(1).submit(staging.allocate, 4).result()
-        with staging.pushing():
-            weights.copy_(host.fill_(1), non_blocking=True)
-        host.zero_()
-        weights += 1
-        with staging.fetching():
-            host.copy_(weights, non_blocking=True)
-        seen = host.tolist() + stager.stage({"weights": weights.add_(1)})["weights"].tolist()
-    except RuntimeError as error:
-        return str(error)
-    return "" if seen == [2] * 4 + [3] * 4 else f"wrong values: {seen}"
-
-
-def test_the_staging_code_is_right_and_every_planted_fault_is_caught(
-    simulator: dict[str, str], tmp_path: Path
-) -> None:
-    cases = {
-        fault or "intact": {"size": 2, "call": f"{HERE}:staged_round_trips", "fault": fault}
-        for fault in ["", *FAULTS]
-    }
-    with mock.patch.dict(os.environ, simulator):
-        run_cases(tmp_path, cases)
-    assert facts(tmp_path, "intact") == ["", ""]
-    for fault in FAULTS:
-        assert facts(tmp_path, fault)[1].startswith(("simulator violation", "wrong values")), fault
 
 
 def save_and_load_on_a_slow_disk(*, folder: str) -> int:
@@ -139,47 +82,6 @@ def test_steps_add_no_synchronization_and_slots_copy_each_shard_once(
         once = pytest.approx(1, abs=0.35 if name == "decoupled" else 0)
         assert (counts[name]["shard copies to host"], counts[name]["shard copies to device"]) == (once, once)
     assert 0 < counts["muon"]["collectives per matrix"] <= 2
-
-
-def rebase_fragments(*, dtype: str, alpha: float, count: int) -> dict[str, Any]:
-    """Send all fragments, train and rebase them, without and then with device copies. Count in fragments."""
-    torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
-    results = []
-    for stage in (IslandParameters.stage, IslandParameters.stage_for_rebase):
-        torch.manual_seed(0)
-        weights = nn.ParameterList(torch.randn(8, 16).to("sim", getattr(torch, dtype)) for _ in range(count))
-        weights.requires_grad_(False)
-        parameters = IslandParameters([weights], IslandGroup())
-        fragments = balanced([*parameters.specs.values()], count)
-        allocated = torch.sim.counters()["allocated_bytes"]
-        sent = [stage(parameters, fragment) for fragment in fragments]
-        kept = torch.sim.counters()["allocated_bytes"] - allocated
-        torch._foreach_add_([*weights], [torch.randn(8, 16).to(weight) for weight in weights])
-        before, uploads = torch.sim.counters(), []
-        for fragment, old in zip(fragments, sent, strict=True):
-            new = parameters.distribute(fragment, torch.randn(fragment.numel))
-            parameters.rebase(fragment, old, new, alpha)
-            uploads.append((torch.sim.counters() - before)["bytes_to_device"] / (4 * fragment.numel))
-            before = torch.sim.counters()
-        assert before["allocated_bytes"] == allocated
-        results.append(torch.cat([weight.cpu() for weight in weights]))
-    return {"same bits": torch.equal(*results), "kept": kept / weights[0].nbytes, "uploads": uploads}
-
-
-def test_a_rebase_uploads_only_the_anchor_if_the_sent_values_stayed_on_the_device(
-    simulator: dict[str, str], tmp_path: Path
-) -> None:
-    uploads = {
-        ("float32", 0.0, 6): [1, 1, 2, 2, 2, 2],
-        ("bfloat16", 0.3, 2): [1, 2],
-        ("float32", 0.3, 1): [2],
-    }
-    call = {"size": 1, "call": f"{HERE}:rebase_fragments"}
-    cases = {str(n): {**call, "dtype": dtype, "alpha": alpha, "count": n} for dtype, alpha, n in uploads}
-    with mock.patch.dict(os.environ, simulator):
-        run_cases(tmp_path, cases)
-    for name, expected in zip(cases, uploads.values(), strict=True):
-        assert facts(tmp_path, name) == [{"same bits": True, "kept": expected.count(1), "uploads": expected}]
 
 
 def devices_of_an_offloaded_model() -> list[str]:

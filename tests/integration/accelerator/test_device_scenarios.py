@@ -1,16 +1,13 @@
 """Whole runs on an accelerator, with FSDP2 and bfloat16."""
 
-import json
-import os
 import signal
-import subprocess
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from safetensors.torch import load_file
 
+from tests.helpers.device_runs import EXPERTS, MUON, command, saved_loss
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import EXIT_RESUMABLE
 from torchtitan_diloco.island.accelerator import VISIBLE
@@ -28,14 +25,6 @@ from torchtitan_diloco.workflows.run.selftest.trial import Trial, own_settings
 QUICKSTART = Path(__file__).parents[3] / "train_configs/quickstart.toml"
 SHORT = {"training.steps": 12}
 PINNED = {"checkpoint.async_mode": "async_with_pinned_mem"}
-MUON = {"optimizer.name": "Muon", "optimizer.lr": 0.01}
-EXPERTS = {
-    "job.base": "tests.helpers.small_experts:config",
-    "model.name": "qwen3",
-    "model.flavor": "debugmodel_moe",
-    "training.disable_cuda_graphs": True,  # the base enables them
-    **{f"model.{key}": 0 for key in ("n_layers", "dim", "n_heads", "n_kv_heads", "ffn_dim")},
-}
 LAYOUTS = {
     "gateways": {
         "island.gateways": 2,
@@ -65,15 +54,6 @@ def one_island(suite: Suite, name: str, options: Options) -> Trial:
     return suite.trial(name, options)
 
 
-def command(trial: Trial, name: str, *options: str) -> str:
-    words = [sys.executable, "-m", "torchtitan_diloco", name, trial.name, *options]
-    return subprocess.check_output(words, cwd=trial.workspace, env=os.environ | trial.environment, text=True)
-
-
-def saved_loss(trial: Trial, step: int) -> float:
-    return json.loads(command(trial, "eval", "--json", f"--step={step}"))["loss"]
-
-
 @pytest.mark.ci
 def test_two_islands_average_gradients_each_on_its_own_device(suite: Suite) -> None:
     trial = suite.trial("smoke-sync", METHODS["sync"] | SHORT | {"ranks": 1}).run()
@@ -91,6 +71,7 @@ def test_a_sharded_island_streams_fragments_and_saves_through_pinned_memory(suit
     assert {event["committed"] for event in trial.events(0, "round")} == {True}
 
 
+@pytest.mark.gpu
 @pytest.mark.parametrize("name", [name for name in checks.CHECKS if name != checks.FABRIC])
 def test_each_check_of_selftest_passes(suite: Suite, name: str) -> None:
     try:
@@ -107,7 +88,7 @@ def test_a_killed_island_heals(suite: Suite, method: str) -> None:
     assert "rejoined" in checks.rejoin(suite, method, {"validation.freq": 1} if method == "sync-nccl" else {})
 
 
-@pytest.mark.parametrize("devices", [1, 8])
+@pytest.mark.parametrize("devices", [pytest.param(1, marks=pytest.mark.gpu), 8])
 def test_the_quickstart_runs_on_one_device_and_on_several(suite: Suite, devices: int) -> None:
     variables = [name for name in VISIBLE if name in suite.environment]
     visible = {name: ",".join(suite.environment[name].split(",")[:devices]) for name in variables}

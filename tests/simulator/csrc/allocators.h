@@ -113,7 +113,7 @@ inline void record_read(const Tensor& tensor) {
   std::lock_guard lock(state.mutex);
   if (auto block = block_of(tensor)) {
     require_transfers_complete(*block);
-    block->reads[current_stream] = next_tick();
+    if (!is_capturing()) block->reads[current_stream] = next_tick();  // a capture runs nothing
   }
 }
 
