@@ -3,7 +3,8 @@
     python -m tests.simulator python -m harness.device_counts
 
 One island of two ranks trains selftest's model. Copies are those beyond TorchTitan's, per shard and sync interval.
-An ordinary step is one that copies no fragment. The guard reads the losses, but its margin is so wide that the noise of
+A drain is a wait of the training thread for all of its kernels. An ordinary step is one that copies no fragment.
+The guard reads the losses, but its margin is so wide that the noise of
 these tiny batches starts no comparison, which would copy every shard.
 """
 
@@ -31,6 +32,7 @@ COMMON = (
 OUTER_LOOPS = {
     "diloco": "--semi_sync.method=diloco",
     "streaming": "--semi_sync.fragments=2 --semi_sync.overlap=1 --semi_sync.mix_alpha=0.5 --island.gateways=2",
+    "large": "--semi_sync.fragments=10 --semi_sync.overlap=4 --semi_sync.keep_pace=true",
     "decoupled": "--semi_sync.method=decoupled --semi_sync.fragments=5 --transport.kind=hub --debug.pace_step_seconds=0.2",
     "skipping": "--semi_sync.method=diloco --semi_sync.guard.skip_bad_steps=true",
     "gossip": "--semi_sync.method=gossip --semi_sync.gossip.js_probe_every=0",
@@ -78,6 +80,8 @@ def figures(folder: Path, arm: str, rank: int) -> dict[str, float]:
     ordinary = [step for step, nbytes in zip(steps, copied, strict=True) if nbytes == min(copied)]
     return {
         "host syncs per ordinary step": mode(step["host_syncs"] for step in ordinary),
+        "drains per interval": added["drains"] * SYNC_EVERY / len(COUNTED),
+        "shard copies on the training stream": round(added["bytes_on_default_stream"] / synced, 2),
         "shard copies to host": round(added["bytes_to_host"] / synced, 2),
         "shard copies to device": round(added["bytes_to_device"] / synced, 2),
         "collectives per matrix": added["collectives"] / len(COUNTED) / MATRICES,

@@ -41,6 +41,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import fmean
 
@@ -140,7 +141,7 @@ def keep(arm: Arm, results: Path) -> None:
         shutil.copy(file, folder / f"{file.parent.name}.jsonl")
 
 
-def measure(options: argparse.Namespace, workspace: Path) -> Table:
+def measure(options: argparse.Namespace, workspace: Path, stack: ExitStack) -> Table:
     job = Job(
         folder="",
         flavor=options.flavor,
@@ -150,6 +151,8 @@ def measure(options: argparse.Namespace, workspace: Path) -> Table:
     )
     step_tokens = options.ranks * options.batch * SEQ_LEN
     arms = [Arm(name, workspace, job, options.ranks) for name in dict.fromkeys(["plain", *options.arms])]
+    for arm in arms:
+        stack.callback(arm.end)
     prepare_text(workspace)
     while not all(arm.is_ready() for arm in arms):
         time.sleep(0.1)
@@ -204,8 +207,8 @@ def main() -> None:
         stub = [sys.executable, "-m", "tests.cuda_stub", sys.executable]
         os.execv(sys.executable, [*stub, "-m", "benchmarks.gpu_throughput", *sys.argv[1:]])
     print(f"{machine()}; torch {torch.__version__}", flush=True)
-    with tempfile.TemporaryDirectory() as workspace:
-        Console(width=160).print(measure(options, Path(workspace)))
+    with tempfile.TemporaryDirectory() as workspace, ExitStack() as stack:
+        Console(width=160).print(measure(options, Path(workspace), stack))
 
 
 if __name__ == "__main__":

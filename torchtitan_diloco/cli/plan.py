@@ -69,7 +69,7 @@ class PlanOptions:
     save_rate: Annotated[str, shown("RATE")] = f"{SAVE_BYTES_PER_S / 1e6:g}MB/s"
     """Rate at which an island saves and loads a checkpoint."""
     merge_threads: Annotated[int, shown("N")] = 1
-    """Threads that merge the updates: the hub's cores or, with a Lighthouse, each island's OMP_NUM_THREADS."""
+    """Threads that merge the updates: the hub's cores or, with a Lighthouse, those of each island's rank 0."""
     calibrate: Annotated[list[Path], tyro.conf.UseAppendAction, shown("FOLDER", "none")] = field(
         default_factory=list
     )

@@ -62,6 +62,11 @@ class Defaults:
     values: Mapping[str, Any]
     unless: str = ""
     """A key that these values would overrule. They do not apply if the user has set it."""
+    unless_zero: str = ""
+    """Likewise, if the user has set this key to 0."""
+
+    def is_overruled(self, config: RunConfig, given: Collection[str]) -> bool:
+        return self.unless in given or (self.unless_zero in given and get(config, self.unless_zero) == 0)
 
 
 def bind_for(urls: Sequence[str]) -> str:
@@ -251,14 +256,14 @@ TABLE = (
         {"semi_sync.keep_pace": True},
     ),
     Defaults(
-        "[Large models](../guides/methods.md#large-models-stream), unless `semi_sync.overlap` is set",
+        "[Large models](../guides/large-models.md#hide-the-exchange-behind-training), unless `semi_sync.overlap` is set to 0",
         lambda c: _has_no_own_partition(c) and streaming.should_stream(c),
         {
             "semi_sync.fragments": Derived(
                 "10, or half the shortest sync interval if that is less", streaming.fragments
             )
         },
-        unless="semi_sync.overlap",
+        unless_zero="semi_sync.overlap",
     ),
     Defaults(
         "Those models, with several fragments",
@@ -385,7 +390,7 @@ def fill(
     for key in values.keys() & stored.keys():
         apply(key, stored[key])
     for row in TABLE:
-        if not all(map(row.applies, islands)) or any(row.unless in own for own in given):
+        if not all(map(row.applies, islands)) or any(map(row.is_overruled, islands, given)):
             continue
         for key, value in row.values.items():
             if not (key in KEPT_KEYS and key in stored):

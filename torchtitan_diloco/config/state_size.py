@@ -5,6 +5,10 @@ from torchtitan_diloco.config.validation.outer_step import has_owners
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 
 FLOAT32 = 4
+DEVICE_BUFFERS = 2
+"""A rebase reads the fragment as it was sent, and its new anchor."""
+DEVICE_SHARE = 0.6
+"""The buffers together take at most this share of the memory of a rank's weights, so a single fragment gets none."""
 
 
 def checkpoint_size(config: RunConfig, parameters: int) -> float:
@@ -33,6 +37,11 @@ def stored_state(config: RunConfig, parameters: int) -> float:
     owns = config.transport.traits.peer_to_peer and has_owners(sync) and sync.codec.has_result_feedback
     residuals = sync.codec.error_feedback + owns / sync.num_islands
     return outer_state(config, parameters) + FLOAT32 * parameters * residuals
+
+
+def device_buffers(fragment_numel: float, weights_nbytes: float) -> int:
+    """Return the float32 buffers that a streaming rank keeps on its GPU, for its part of the largest fragment."""
+    return min(DEVICE_BUFFERS, int(DEVICE_SHARE * weights_nbytes / (FLOAT32 * fragment_numel)))
 
 
 def weight_bytes(config: RunConfig) -> int:

@@ -36,6 +36,10 @@ class DataPath:
     def __init__(self, parameters: IslandParameters) -> None:
         self.parameters = parameters
 
+    def gateway_numel(self, fragment: Fragment) -> int:
+        """Return how many of a fragment's flat values this rank holds. Any rank may call this."""
+        return fragment.numel if self.parameters.group.is_gateway else 0
+
     def capture(self, fragment: Fragment, tensors: IslandParameters | None = None) -> Gather:
         """Capture a fragment's current values."""
         values = (tensors or self.parameters).present(fragment)
@@ -45,7 +49,7 @@ class DataPath:
         """Like ``capture``, for values that each rank has in host memory."""
         if self.parameters.group.size == 1:
             return partial(_in_place, fragment, shards)
-        flat = buffer_pool.empty(fragment.numel if self.parameters.group.is_gateway else 0)
+        flat = buffer_pool.empty(self.gateway_numel(fragment))
         self.parameters.gather(fragment, _computed(shards), flat)
         return partial(Flat, flat)
 
@@ -111,6 +115,11 @@ class BackgroundDataPath(DataPath):
         self._prefetched = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # flat tensor -> Future[Handle]
         self._expected: dict[int, int] = {}
         self._received: WeakValueDictionary[int, Shards] = WeakValueDictionary()  # the latest, by fragment
+
+    def gateway_numel(self, fragment: Fragment) -> int:
+        if parts := self._parts[fragment.index]:
+            return sum(part.stop - part.start for part in parts if part.rank == self._pool.rank)
+        return super().gateway_numel(fragment)
 
     def capture(self, fragment: Fragment, tensors: IslandParameters | None = None) -> Gather:
         shards = (tensors or self.parameters).stage(fragment, only_sent=True)

@@ -15,6 +15,7 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+from torchtitan_diloco.config.state_size import device_buffers
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island import pinned
 from torchtitan_diloco.island.group import GATEWAY, Channel, IslandGroup
@@ -26,11 +27,6 @@ from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat
 from torchtitan_diloco.outer.sharded import Extent
-
-DEVICE_BUFFERS = 2
-"""A rebase reads the fragment as it was sent, and its new anchor."""
-DEVICE_SHARE = 0.6
-"""The buffers together take at most this share of the memory of a rank's weights, so a single fragment gets none."""
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -126,20 +122,27 @@ class IslandParameters:
         self._owners = buffer_owners(model_parts)
 
     def add_device_buffers(self, fragments: Sequence[Fragment]) -> None:
-        """Let the transfers of these fragments run beside training, as far as ``DEVICE_SHARE`` allows."""
+        """Let the transfers of these fragments run beside training, as far as ``device_buffers`` allows."""
         held = [self._held(shard) for each in fragments for shard in self._shards(each, self.group.rank)]
         largest = max(map(self._own_numel, fragments))
         if largest and not any(tensor.is_cpu for tensor in held):
-            room = DEVICE_SHARE * sum(tensor.nbytes for tensor in held)
-            count = min(DEVICE_BUFFERS, int(room / (largest * torch.float32.itemsize)))
+            count = device_buffers(largest, sum(tensor.nbytes for tensor in held))
             self._staging.add_buffers(count, largest)
 
-    def reserve_host_buffers(self, fragments: Sequence[Fragment], count: int) -> None:
-        """Leave ``count`` pinned buffers for this rank's shards in the buffer pool, which would take a step each."""
-        if self._staging.staged:
-            largest = max(map(self._own_numel, fragments))
-            buffer_pool.expect(largest * torch.float32.itemsize)
-            _held_together = [pinned.empty(largest, self._staging.device) for _ in range(count)]
+    def reserve_host_buffers(
+        self, fragments: Sequence[Fragment], of_rank: int, part: int, of_part: int
+    ) -> None:
+        """On an accelerator, prepare buffers for this rank's shards, and for its ``part`` values as a gateway."""
+        device = self._staging.device
+        if not self._staging.staged:
+            return
+        if (
+            self.group.size == 1
+        ):  # it uploads the anchors in place, and their buffers take turns with all others
+            pinned.reserve(part, of_rank + of_part, device)
+        else:
+            pinned.reserve(max(map(self._own_numel, fragments)), of_rank, device)
+            pinned.reserve(part, of_part, torch.device("cpu"))
 
     def _own_numel(self, fragment: Fragment) -> int:
         return sum(shard.inside.numel for shard in self._shards(fragment, self.group.rank))

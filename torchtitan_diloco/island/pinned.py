@@ -30,9 +30,24 @@ def empty(numel: int, device: torch.device, dtype: torch.dtype = torch.float32) 
             return torch.empty(numel, dtype=dtype, pin_memory=True)
     if block not in _pinned:
         # The driver would fault the pages in on one thread, and delay kernel launches meanwhile.
-        each_piece(lambda here: flat[here].zero_(), numel)
+        _touch(flat)
         _pin(block, device)
     return flat
+
+
+def reserve(numel: int, count: int, device: torch.device) -> None:
+    """Leave ``count`` float32 buffers in the pool whose pages exist, and are pinned unless ``device`` is the CPU.
+
+    That takes several times as long as the work on them, which would make the first results late.
+    """
+    buffer_pool.expect(numel * torch.float32.itemsize)
+    for flat in [empty(numel, device) for _ in range(count)]:
+        if device.type == "cpu":
+            _touch(flat)
+
+
+def _touch(flat: torch.Tensor) -> None:
+    each_piece(lambda here: flat[here].zero_(), len(flat))
 
 
 def of(flat: torch.Tensor, device: torch.device) -> torch.Tensor:

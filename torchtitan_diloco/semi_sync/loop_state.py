@@ -147,18 +147,18 @@ class LoopState:
     # ---- parameters --------------------------------------------------------------------------------------------------
 
     def reserve_buffers(self) -> None:
-        """Pin the host memory that the slots will need on an accelerator, before the first of them does."""
+        """Prepare the host memory that the slots will need on an accelerator, before the first of them does."""
         config = self.setup.config
         in_flight = slots_in_flight(config.overlap, len(self.fragments), self.own_interval(self.next_slot))
-        is_streaming = config.trains_during_slots or config.traits.hub_clock
-        # A slot has its result, and the fragment as it was sent. In a blocking one, the first reuses the second.
-        count = in_flight * (1 + is_streaming)
-        if self.outer and self.group.size == 1:
-            # A lone rank uploads the anchors in place, and their buffers take turns with those of the outer optimizer.
-            count += len(self.optimizer.state_names) * (
-                in_flight + sum(not s.version for s in self.outer.states)
-            )
-        self.parameters.reserve_host_buffers(self.fragments, count)
+        unstepped = self.session_calls.ask(
+            lambda session: sum(not each.version for each in session.state.states)
+        )
+        # A slot has the next anchor and the outer optimizer's next state, which a new run also lacks for good.
+        of_part = in_flight + len(self.optimizer.state_names) * (in_flight + unstepped)
+        # A rank holds the fragment as it was sent, and receives the result. A blocking slot needs one after the other.
+        of_rank = in_flight * (config.trains_during_exchanges + (self.group.size > 1))
+        part = max(map(self.data_path.gateway_numel, self.fragments))
+        self.parameters.reserve_host_buffers(self.fragments, of_rank, part, of_part)
 
     def anchor(self, index: int) -> torch.Tensor | None:
         return self.outer.states[index].anchor if self.outer else None

@@ -67,7 +67,7 @@ def test_no_rank_keeps_whole_qkv_weights(on_two_ranks: Run, tmp_path: Path) -> N
     assert on_two_ranks(share_of_the_state_dict, folder=str(tmp_path)) == [0.5, 0.5]
 
 
-@pytest.mark.timeout(1800)  # six runs
+@pytest.mark.timeout(1800)  # eight runs
 def test_steps_add_no_synchronization_and_slots_copy_each_shard_once(
     simulator: dict[str, str], tmp_path: Path
 ) -> None:
@@ -80,7 +80,15 @@ def test_steps_add_no_synchronization_and_slots_copy_each_shard_once(
         )
         # Decoupled slots follow the hub's clock, so the counted steps may hold a few more or fewer than ten.
         once = pytest.approx(1, abs=0.35 if name == "decoupled" else 0)
-        assert (counts[name]["shard copies to host"], counts[name]["shard copies to device"]) == (once, once)
+        # With two fragments in flight, the device's buffers cannot keep what was sent.
+        uploads = 2 if name == "large" else once
+        assert (counts[name]["shard copies to host"], counts[name]["shard copies to device"]) == (
+            once,
+            uploads,
+        )
+    for name in ("large", "decoupled"):
+        assert counts[name]["shard copies on the training stream"] == 0
+        assert counts[name]["drains per interval"] <= 2  # those of the check that the model learns
     assert 0 < counts["muon"]["collectives per matrix"] <= 2
 
 

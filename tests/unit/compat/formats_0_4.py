@@ -122,7 +122,7 @@ def _store_small_files() -> None:
         for step, metrics in [(1, {"loss": 3.5}), (2, {"loss": 3.25}), (2, {"validation/loss": 3.0})]:
             history.add(metrics, step)
     for words in [(4, 100), (8, 101), (8, 102), (restarts.WAITED, 102, 600, restarts.HUB), (8, 102)]:
-        restarts.append_to_starts(Path(), *words)
+        restarts.append_to_starts(Path("starts"), *words)
     Path("record.bin").write_bytes(ModelRecord.read(scenario.CHECKPOINT, {}, "RUN").pack())
     Path("hub").mkdir()
     with contextlib.chdir("hub"):

@@ -456,6 +456,11 @@ class SemiSyncConfig:
         """Whether steps can follow a send before its result: in the overlap, or after a slower island's early send."""
         return self.overlap > 0 or (self.keep_pace and self.fragment_count > 1)
 
+    @property
+    def trains_during_exchanges(self) -> bool:
+        """Like `trains_during_slots`, and also true of the methods whose islands never wait for a result."""
+        return self.trains_during_slots or self.traits.hub_clock
+
     def trains_through_faults(self, *, is_elastic: bool) -> bool:
         """Whether islands train on while a peer holds up a slot. Other runs wait, which keeps them repeatable."""
         return not self.traits.hub_clock and (self.keep_pace or is_elastic)

@@ -375,7 +375,7 @@ class CheckpointConfig:
     export_dtype: Literal["float16", "bfloat16", "float32"] = "float32"
     """dtype of a model-only last save."""
     async_mode: Literal["disabled", "async", "async_with_pinned_mem"] = "disabled"
-    """How torch's distributed checkpoint writes."""
+    """How torch's distributed checkpoint writes. Both asynchronous modes copy from the GPU to pinned memory."""
     keep_latest_k: Annotated[int, at_least(2, 0), KEPT] = 10
     """Complete checkpoints kept; 0 = all; 1 is refused because the newest may be incomplete."""
     load_step: Annotated[int, at_least(0, -1)] = -1

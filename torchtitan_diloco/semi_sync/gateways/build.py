@@ -36,12 +36,12 @@ def build_gateways(
     group = setup.group
     node = os.environ.get("GROUP_RANK") or socket.gethostname()
     gateways = [0] if setup.gateways == 1 else gateway_ranks(setup.gateways, group.all_gather(node))
-    trains_during_exchange = config.trains_during_slots or config.traits.hub_clock
-    if setup.background and trains_during_exchange:
+    is_streaming = setup.background and config.trains_during_exchanges
+    if is_streaming:
         setup.parameters.add_device_buffers(fragments)
     if len(gateways) == 1:
         path = DataPath(setup.parameters)
-        if setup.background and trains_during_exchange:
+        if is_streaming:
             path = BackgroundDataPath(setup.parameters, fragments, RankPool())
         return path, StateStorage(setup.trace.folder), make_wire()
     xxhash_library()  # fail now, on all ranks, and not at the first digest

@@ -1,6 +1,6 @@
 """Check the settings that `plan` is about to recommend."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -44,9 +44,9 @@ class Validator:
             self._can_partition[count] = _can_partition(config)
         return self._can_partition[count]
 
-    def implied(self, settings: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the defaults that change with these settings; none if the file rules the settings out."""
-        deciding = [key for key in DECIDING if key in settings]
+    def implied(self, settings: Mapping[str, Any], keys: Iterable[str] = DECIDING) -> dict[str, Any]:
+        """Return the defaults that change with those settings that ``keys`` names; none if the file rules them out."""
+        deciding = [key for key in keys if key in settings]
         flags = tuple(f"--{key}={settings[key]}" for key in deciding)
         if flags not in self._implied:
             try:

@@ -419,9 +419,18 @@ def _flags(scenario: Scenario, changes: Settings) -> list[str]:
     """Return the words for the changes that neither the file nor a default already gives."""
     configs = [island.config for island in scenario.islands]
     implied = scenario.implied(changes)
-    differing = (
+    differing = [
         key
         for key, value in changes.items()
         if any(implied.get(key, get(config, key)) != value for config in configs)
-    )
+    ]
+    # A large model's default fragments follow the sync interval, and its default overlap follows both.
+    chosen = scenario.changed(changes).config
+    changes = changes | {key: get(chosen, key) for key in (FRAGMENT_COUNT, OVERLAP)}
+    for key in (FRAGMENT_COUNT, OVERLAP):
+        if (
+            key not in differing
+            and scenario.implied(changes, differing).get(key, changes[key]) != changes[key]
+        ):
+            differing.append(key)
     return [word for key in differing for word in (f"--{key}", str(changes[key]))]

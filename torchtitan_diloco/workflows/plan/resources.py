@@ -8,6 +8,7 @@ from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.config.state_size import (
     FLOAT32,
     checkpoint_size,
+    device_buffers,
     inner_state,
     outer_state,
     stored_state,
@@ -47,7 +48,6 @@ GPU_RUNTIME = 3e9
 """Allowance for the CUDA context, NCCL's buffers and kernel workspaces."""
 FRAGMENTATION = 0.1
 """Allowance for the caching allocator, as a share of the tensors."""
-KEPT_FRAGMENTS = 2  # see island.device_copies
 LOSS_CHUNKS = 8  # TorchTitan's default
 LESS_GPU_MEMORY = (
     'lower training.local_batch_size, set activation_checkpoint.mode = "full", or use more nodes'
@@ -285,12 +285,19 @@ def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     ``tests/integration/cuda_stub`` requires that the compiled recipes stay within the sum. The sum is too low with tensor
     parallelism. Pipelines, context parallelism and experts have not been compared.
     """
-    items, fragments = tensor_memory(config, parameters, world), config.semi_sync.fragment_count
-    rebases = config.semi_sync.traits.hub_clock or _keeps_sent_fragments(config)
-    if rebases and fragments > 1 and not config.training.enable_cpu_offload:
-        shard = weight_bytes(config) * shard_size(config, parameters, world)
-        items["fragments being exchanged"] = shard * min(KEPT_FRAGMENTS / fragments, 0.5)
+    items = tensor_memory(config, parameters, world)
+    if count := gpu_buffers(config):
+        shard = shard_size(config, parameters, world)
+        items["fragments being exchanged"] = count * FLOAT32 * shard / config.semi_sync.fragment_count
     return items | {"runtime and allocator": GPU_RUNTIME + FRAGMENTATION * sum(items.values())}
+
+
+def gpu_buffers(config: RunConfig) -> int:
+    """Return the fragments that each rank keeps on its GPU, so that their transfers run beside training."""
+    sync = config.semi_sync
+    if config.training.enable_cpu_offload or not (sync.traits.shared_anchor and sync.trains_during_exchanges):
+        return 0
+    return device_buffers(1 / sync.fragment_count, weight_bytes(config))
 
 
 def tensor_memory(config: RunConfig, parameters: int, world: int) -> Bytes:

@@ -31,8 +31,8 @@ from torchtitan_diloco.workflows.plan.resources import DTYPE_BYTES
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
 NEWTON_SCHULZ_STEPS = 5
-COPY_RATE = 5e9
-"""Assumed bytes per second between a rank's parameters and host memory."""
+COPY_RATE = 20e9
+"""Assumed bytes per second between a rank's GPU and pinned host memory, as with PCIe 4."""
 LEAST_STEP_S = 0.005
 """An estimated step below this is unlikely, since small models cannot fill a GPU."""
 _ESTIMATES = ("assumed", "FSDP")
@@ -111,7 +111,7 @@ class Scenario:
     hub_rate: float = math.inf
     merge_threads: int = 1
     save_rate: float = SAVE_BYTES_PER_S
-    implied: Callable[[Mapping[str, Any]], Mapping[str, Any]] = lambda settings: {}
+    implied: Callable[..., Mapping[str, Any]] = lambda settings, keys=(): {}
 
     @property
     def compute_times(self) -> list[float]:

@@ -1,7 +1,8 @@
 """Predict the steady state of a run without failures, the time that checkpoints take from it, and the shortest useful job.
 
 docs/reference/large-models.md#the-time-model-of-plan has each method's time per sync interval. Over a hub, the download
-follows the upload. Each rank also copies its shard to host memory and back once per interval.
+follows the upload. Each rank also copies its shard to host memory and back once per interval, which blocks it unless its
+GPU has buffers for that.
 
 The delay is the longer of the exchange and the overlap's steps. With "decoupled", it is the exchange plus one step of the
 slowest island.
@@ -14,7 +15,13 @@ import math
 import statistics
 from dataclasses import dataclass, replace
 
-from torchtitan_diloco.config.state_size import FLOAT32, checkpoint_size, inner_state, outer_state
+from torchtitan_diloco.config.state_size import (
+    DEVICE_BUFFERS,
+    FLOAT32,
+    checkpoint_size,
+    inner_state,
+    outer_state,
+)
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.config.validation.outer_step import SPARSE
 from torchtitan_diloco.outer.slots import CATCH_UP_RATIO, longest_gap
@@ -38,6 +45,8 @@ HOST_RATE = 800e6
 """Bytes per second that one gateway sends and receives."""
 ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.4e-9, 1.0e-9
 """Seconds per parameter on one core of a gateway."""
+GATEWAY_SPEED_UP = 4
+"""What a gateway gains at most from its threads, which share the memory bus and the interpreter."""
 HASH_S = 0.6e-9
 """Seconds per parameter for XXH3 on a Xeon. The gateways hash one after another, so more of them do not help."""
 SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
@@ -227,7 +236,7 @@ def _longest_stretch(scenario: Scenario, island: Island) -> float:
 def apply_s(scenario: Scenario, island: Island) -> float:
     """Return the time to decode a result of every fragment, take the outer steps, and hash the deltas and anchors."""
     decode_s = SPARSE_DECODE_S if scenario.config.semi_sync.codec.wire in SPARSE else DECODE_S
-    return scenario.parameters * ((decode_s + OUTER_STEP_S) / _gateways(island) + 2 * HASH_S)
+    return scenario.parameters * ((decode_s + OUTER_STEP_S) / _gateway_threads(island) + 2 * HASH_S)
 
 
 def scatter_s(scenario: Scenario, island: Island) -> float:
@@ -350,7 +359,7 @@ def _exchange(scenario: Scenario, slots: int) -> dict[str, float]:
         return causes
     if rule_s := merge_cost(scenario).wall_s:
         causes[MERGE_RULE] = rule_s / slots
-    per_gateway = values / min(map(_gateways, islands))
+    per_gateway = values / min(map(_gateway_threads, islands))
     encode_s, decode_s = (
         (SPARSE_ENCODE_S, SPARSE_DECODE_S) if sync.codec.wire in SPARSE else (ENCODE_S, DECODE_S)
     )
@@ -374,11 +383,22 @@ def _stall_s(scenario: Scenario, island: Island, exchange_s: float, slots: int) 
 
 
 def _copy_s(scenario: Scenario, island: Island) -> float:
-    """Return the time per sync interval to copy a rank's shard to the host and back."""
-    if not scenario.config.semi_sync.traits.has_slots:
+    """Return the time per sync interval in which a rank waits for the copies of its shard to the host and back."""
+    has_buffers = _has_gpus(island) and resources.gpu_buffers(island.config) == DEVICE_BUFFERS
+    if has_buffers or not scenario.config.semi_sync.traits.has_slots:
         return 0
     shard = resources.shard_size(island.config, scenario.parameters, island.job.nodes * island.job.ranks)
     return 2 * FLOAT32 * shard / COPY_RATE
+
+
+def _has_gpus(island: Island) -> bool:
+    return island.job.site.accelerator != "none"
+
+
+def _gateway_threads(island: Island) -> int:
+    """Return the threads of all gateways together. A gateway with a GPU takes the cores that the node's ranks leave."""
+    spare = island.job.site.cpus_per_node - island.job.ranks if _has_gpus(island) else 1
+    return _gateways(island) * max(1, min(spare, GATEWAY_SPEED_UP))
 
 
 def _gateways(island: Island) -> int:

@@ -80,7 +80,7 @@ def test_the_summary_shows_the_interval_that_the_rule_allows(tmp_path, capsys, m
     options = "--wan 2Gbit,25ms --step-s 1 --merge-threads 2 --semi_sync.method decoupled"
     main([str(file), *options.split()])
     shown = capsys.readouterr().out
-    assert "because exchanges cannot keep up with the configured 3.4 min" in shown and "in parallel" in shown
+    assert "because exchanges cannot keep up with the configured 3.3 min" in shown and "in parallel" in shown
 
 
 @pytest.mark.parametrize("rule", ["iso_c", "fisher"])

@@ -18,6 +18,7 @@ num_islands = 2
 sync_every = 20
 """
 STREAMING = "fragments = 4\noverlap = 9\n"
+BLOCKING = "overlap = 0\n"
 OVERWRITING = f'{STREAMING}apply = "overwrite"\n'
 WAITING = "keep_pace = false\n"
 FAST = "--wan 10Gbit,1ms --step-s 1"
@@ -71,7 +72,15 @@ def test_rebasing_needs_memory_for_the_fragments_in_flight(planned):
     (lossy, _), (kept, _) = (planned(FAST, more)["islands"] for more in (OVERWRITING, STREAMING))
     assert kept["host_memory"].keys() - lossy["host_memory"].keys() == {"sent fragments"}
     assert kept["host_memory"]["sent fragments"] == pytest.approx(2 / 4 * 4 * planned(FAST)["parameters"])
-    assert kept["gpu_memory"].keys() - lossy["gpu_memory"].keys() == {"fragments being exchanged"}
+
+
+def test_only_a_streaming_island_has_two_fragments_on_its_gpus(planned):
+    streaming, blocking = planned(FAST, ""), planned(FAST, BLOCKING)
+    shard = streaming["parameters"] / 8
+    assert streaming["islands"][0]["gpu_memory"]["fragments being exchanged"] == pytest.approx(
+        2 * 4 * shard / 10
+    )
+    assert "fragments being exchanged" not in blocking["islands"][0]["gpu_memory"]
 
 
 def test_a_run_that_meets_the_target_is_only_told_to_keep_its_overlap(planned):
@@ -87,7 +96,7 @@ def test_decoupled_overwrites_the_steps_of_its_delay_whatever_the_overlap(planne
 
 
 def test_the_delay_is_the_longer_of_the_exchange_and_the_overlap(planned):
-    blocking = planned(FAST, "")
+    blocking = planned(FAST, BLOCKING)
     assert blocking["delay_s"] == pytest.approx(sum(blocking["exchange_s"].values()))
     assert blocking["delay_share"] == pytest.approx(blocking["delay_s"] / blocking["interval_s"])
     assert planned(f"{FAST} --checkpoint.enable false", STREAMING)["delay_share"] == pytest.approx(9 / 20)
@@ -116,7 +125,7 @@ def test_unequal_islands_that_keep_pace_need_no_hub(planned):
 def test_unequal_islands_that_wait_get_decoupled_with_a_hub_and_no_flag_for_a_default(planned):
     advice = planned(UNEQUAL, f'{WAITING}[[data.sources]]\npath = "corpus"')["recommendation"]
     assert advice["flags"][:4] == ["--semi_sync.method", "decoupled", "--transport.kind", "hub"]
-    assert set(advice["flags"][4::2]) <= {"--semi_sync.fragments"}
+    assert set(advice["flags"][4::2]) <= {"--semi_sync.fragments", "--semi_sync.overlap"}
     (note,) = advice["notes"]
     assert "need a hub" in note
     assert planned(UNEQUAL, WAITING + HUB)["recommendation"]["notes"] == []
@@ -132,8 +141,9 @@ def test_decoupled_is_not_advised_if_a_site_could_not_reach_the_hub(planned):
 @pytest.mark.parametrize(
     ("options", "more"),
     [
-        ("--wan 10Gbit,25ms", ""),
-        ("--wan 2Gbit,50ms", ""),
+        ("--wan 1Gbit,25ms", BLOCKING),
+        ("--wan 2Gbit,50ms", BLOCKING),
+        ("--wan 200Mbit,50ms", ""),
         ("--wan 100Mbit,100ms", HUB),
         ("--wan 2Gbit,50ms", f"{STREAMING}mix_alpha = 0.5"),
         ("--wan 2Gbit,50ms", 'method = "gossip"'),
