@@ -3,14 +3,15 @@
     python -m benchmarks.streaming_loss [--islands 2] [--steps 4000] [--seeds 1 2 3]
 
 The Llama of 82,000 parameters of `speed_up` trains on the virtual clock, with the production hub and islands. Both arms have
-the default codec and outer step, H = 20, and the same batches in the same order. It needs Debian's dict-gcide.
+the default codec and outer step, H = 20, and the same batches in the same order. They begin at the same partly
+trained model, because runs from random weights differ by more than the effect. It needs Debian's dict-gcide.
 """
 
 import argparse
 from statistics import fmean
 
 from benchmarks.speed_up import virtual
-from benchmarks.speed_up.arms import DECAY, FREE_LINK, RATE, SMALL, Arm, Run
+from benchmarks.speed_up.arms import DECAY, FREE_LINK, RATE, SMALL, WARM_START, Arm, Run
 from harness.measured_settings import PUBLISHED_DILOCO
 from harness.settings import run_config
 from torchtitan_diloco.config.schema.fields import get
@@ -29,13 +30,17 @@ def main() -> None:
     parser.add_argument("--islands", type=int, default=2)
     parser.add_argument("--steps", type=int, default=4000)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
+    parser.add_argument(
+        "--warm-start", type=int, default=1000, help="steps of one model before both arms begin"
+    )
     options = parser.parse_args()
     virtual.prepare(SMALL)
     arm = Arm("islands", "equal", (1.0,) * options.islands, FREE_LINK, SMALL)
     changes = []
     for seed in options.seeds:
         blocking, streaming = (
-            virtual.train(Run(arm, options.steps, seed, each)) for each in (BLOCKING, STREAMING)
+            virtual.train(Run(arm, options.steps, seed, each | {WARM_START: options.warm_start}))
+            for each in (BLOCKING, STREAMING)
         )
         changes.append(streaming["loss"] / blocking["loss"] - 1)
         losses = f"blocking {blocking['loss']:.4f}, streaming {streaming['loss']:.4f} ({changes[-1]:+.2%})"

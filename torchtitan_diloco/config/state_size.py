@@ -8,7 +8,8 @@ FLOAT32 = 4
 DEVICE_BUFFERS = 2
 """A rebase reads the fragment as it was sent, and its new anchor."""
 DEVICE_SHARE = 0.6
-"""The buffers together take at most this share of the memory of a rank's weights, so a single fragment gets none."""
+SMALL_BUFFERS = 256e6
+"""The buffers together take at most that share of the memory of a rank's weights, or else at most these bytes."""
 
 
 def checkpoint_size(config: RunConfig, parameters: int) -> float:
@@ -41,7 +42,8 @@ def stored_state(config: RunConfig, parameters: int) -> float:
 
 def device_buffers(fragment_numel: float, weights_nbytes: float) -> int:
     """Return the float32 buffers that a streaming rank keeps on its GPU, for its part of the largest fragment."""
-    return min(DEVICE_BUFFERS, int(DEVICE_SHARE * weights_nbytes / (FLOAT32 * fragment_numel)))
+    room = max(DEVICE_SHARE * weights_nbytes, SMALL_BUFFERS)
+    return min(DEVICE_BUFFERS, int(room / (FLOAT32 * fragment_numel)))
 
 
 def weight_bytes(config: RunConfig) -> int:

@@ -141,7 +141,9 @@ class IslandParameters:
         ):  # it uploads the anchors in place, and their buffers take turns with all others
             pinned.reserve(part, of_rank + of_part, device)
         else:
-            pinned.reserve(max(map(self._own_numel, fragments)), of_rank, device)
+            # The rows of an embedding belong to few ranks, so a rank's parts of the fragments can differ much in size.
+            for numel in sorted(set(map(self._own_numel, fragments)), reverse=True):
+                pinned.reserve(numel, of_rank, device)
             pinned.reserve(part, of_part, torch.device("cpu"))
 
     def _own_numel(self, fragment: Fragment) -> int:

@@ -119,15 +119,15 @@ class Staging:
         self._transfer(buffer, staged.buffer, buffer.values[: staged.buffer.numel()])
         staged.await_download = partial(_await, buffer.transferred, self.device)
 
-    def upload(self, *sources: Shards) -> list[DeviceBuffer | None]:
-        """Start to copy shards to the device, unless they are there. Return the buffer of each, or None if none is free."""
-        buffers = []
+    def upload(self, *sources: Shards) -> None:
+        """Start to copy shards to the device ahead of ``reading``, as far as that needs no wait for an earlier transfer."""
+        busy = [
+            each.content
+            for each in self._buffers
+            if each.content is not None and not each.transferred.query()
+        ]
         for source in sources:
-            buffer = next((each for each in self._buffers if each.content is source), None)
-            if buffer is None and isinstance(source, Staged) and (buffer := self._take(source, sources)):
-                self._transfer(buffer, buffer.values[: source.buffer.numel()], source.flat())
-            buffers.append(buffer)
-        return buffers
+            self._buffer_with(source, keep=(*sources, *busy))
 
     @contextmanager
     def reading(self, *sources: Shards) -> Iterator[list[Shards]]:
@@ -135,7 +135,7 @@ class Staging:
 
         The host memory may be reused on exit.
         """
-        buffers = self.upload(*sources)
+        buffers = [self._buffer_with(source, keep=sources) for source in sources]
         readable = list(sources)
         for number, buffer in enumerate(buffers):
             if buffer and buffer.content is not None:
@@ -150,6 +150,13 @@ class Staging:
             buffer.clear()
         if not all(buffers):  # the training stream itself reads host memory
             done.synchronize()
+
+    def _buffer_with(self, source: Shards, keep: Sequence[Shards]) -> DeviceBuffer | None:
+        """Return the buffer that has these shards, or to which their upload has now begun. None if none is free."""
+        buffer = next((each for each in self._buffers if each.content is source), None)
+        if buffer is None and isinstance(source, Staged) and (buffer := self._take(source, keep)):
+            self._transfer(buffer, buffer.values[: source.buffer.numel()], source.flat())
+        return buffer
 
     def _take(self, content: Staged, keep: Sequence[Shards]) -> DeviceBuffer | None:
         """Give ``content`` an empty buffer, or else the oldest that holds none of the shards to ``keep``."""

@@ -73,11 +73,9 @@ def test_steps_add_no_synchronization_and_slots_copy_each_shard_once(
 ) -> None:
     counts = device_counts.measure(tmp_path, simulator)
     for name in device_counts.OUTER_LOOPS:
-        assert (
-            counts[name]["host syncs per ordinary step"]
-            == counts["torchtitan"]["host syncs per ordinary step"]
-            > 0
-        )
+        if name != "large":  # each of its steps has a transfer, so its drains are counted below
+            syncs = "host syncs per ordinary step"
+            assert counts[name][syncs] == counts["torchtitan"][syncs] > 0
         # Decoupled slots follow the hub's clock, so the counted steps may hold a few more or fewer than ten.
         once = pytest.approx(1, abs=0.35 if name == "decoupled" else 0)
         # With two fragments in flight, the device's buffers cannot keep what was sent.

@@ -12,6 +12,8 @@ from tests.helpers.device_runs import EXPERTS, MUON, command, saved_loss
 from tests.helpers.doc_pages import follow, running
 from tests.helpers.readme_run import LAPTOP_COMMANDS, README
 from tests.helpers.timeouts import HANG_S, until
+from torchtitan_diloco.errors import EXIT_DONE
+from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.workflows.run.selftest.checks import HUB, PACED, require_learning
 
 pytestmark = pytest.mark.gpu
@@ -95,6 +97,27 @@ def test_neither_blocking_launches_nor_a_stop_change_a_digest(suite):
     stopped.environment = free.environment
     assert digests(stopped.run()) == digests(free) and len(digests(free)) > 20
     assert stopped.losses() == free.losses()
+
+
+@pytest.mark.parametrize("method", ["diloco", "decoupled"])
+def test_weights_that_are_not_finite_are_reset_and_never_merged(suite, method):
+    options = STREAMING | HUB | PACED | {"semi_sync.method": method, "debug.inject_faults": True}
+    # A logged loss that is not finite would end the job, and the guard would find the damage before the send does.
+    options |= {
+        "metrics.log_freq": 40,
+        "training.steps": 40,
+        "semi_sync.guard.loss_rise": 0,
+        "validation.freq": 40,
+    }
+    if method == "decoupled":
+        del options["semi_sync.apply"]
+    trial = suite.trial(f"not-finite-{method}", options)
+    with trial.running():
+        trial.wait_for(lambda: trial.events(0, "round"), "a slot")
+        RunPaths(trial.folder).island(0).inject.touch()
+        trial.wait_for_exit(EXIT_DONE)
+    require_learning(trial)
+    assert trial.events(0, "account")[-1]["counts"]["lost"]["non_finite"] > 0
 
 
 def test_eval_and_an_export_score_as_the_validation_did(suite):

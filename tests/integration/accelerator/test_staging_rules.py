@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from tests.helpers.forked_ranks import facts, run_cases
+from torchtitan_diloco.config import state_size
 from torchtitan_diloco.outer.fragments import balanced
 from torchtitan_diloco.outer.kernels import buffer_pool
 
@@ -134,6 +135,7 @@ def test_the_transfers_are_in_order_and_every_missing_wait_is_caught(simulator, 
 
 def costs(*, dtype, alpha, count, in_flight):
     """Stream with device buffers and on the CPU. Count in float32 fragments."""
+    state_size.SMALL_BUFFERS = 0  # as for a large model
     weights, parameters, fragments = island(getattr(torch, dtype), count=count)
     before = torch.sim.counters()
     parameters.add_device_buffers(fragments)

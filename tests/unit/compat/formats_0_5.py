@@ -62,7 +62,7 @@ def store() -> None:
         trace.cause = HUB
         trace.state("resume", "the hub is down", "never merged")
     for words in [(8, 102), (restarts.WAITED, 102, 0, HUB, 7)]:
-        restarts.append_to_starts(Path("waited"), *words)
+        restarts.append_to_starts(Path("waited/starts"), *words)
 
 
 def resume_runs_of_0_5() -> dict[str, Any]:

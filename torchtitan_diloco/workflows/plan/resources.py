@@ -286,18 +286,18 @@ def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     parallelism. Pipelines, context parallelism and experts have not been compared.
     """
     items = tensor_memory(config, parameters, world)
-    if count := gpu_buffers(config):
-        shard = shard_size(config, parameters, world)
+    shard = shard_size(config, parameters, world)
+    if count := gpu_buffers(config, shard):
         items["fragments being exchanged"] = count * FLOAT32 * shard / config.semi_sync.fragment_count
     return items | {"runtime and allocator": GPU_RUNTIME + FRAGMENTATION * sum(items.values())}
 
 
-def gpu_buffers(config: RunConfig) -> int:
-    """Return the fragments that each rank keeps on its GPU, so that their transfers run beside training."""
+def gpu_buffers(config: RunConfig, shard: int) -> int:
+    """Return the fragments that a rank of ``shard`` parameters keeps on its GPU, to transfer them beside training."""
     sync = config.semi_sync
     if config.training.enable_cpu_offload or not (sync.traits.shared_anchor and sync.trains_during_exchanges):
         return 0
-    return device_buffers(1 / sync.fragment_count, weight_bytes(config))
+    return device_buffers(max(1, shard / sync.fragment_count), shard * weight_bytes(config))
 
 
 def tensor_memory(config: RunConfig, parameters: int, world: int) -> Bytes:

@@ -384,10 +384,10 @@ def _stall_s(scenario: Scenario, island: Island, exchange_s: float, slots: int) 
 
 def _copy_s(scenario: Scenario, island: Island) -> float:
     """Return the time per sync interval in which a rank waits for the copies of its shard to the host and back."""
-    has_buffers = _has_gpus(island) and resources.gpu_buffers(island.config) == DEVICE_BUFFERS
+    shard = resources.shard_size(island.config, scenario.parameters, island.job.nodes * island.job.ranks)
+    has_buffers = _has_gpus(island) and resources.gpu_buffers(island.config, shard) == DEVICE_BUFFERS
     if has_buffers or not scenario.config.semi_sync.traits.has_slots:
         return 0
-    shard = resources.shard_size(island.config, scenario.parameters, island.job.nodes * island.job.ranks)
     return 2 * FLOAT32 * shard / COPY_RATE
 
 
