@@ -1,6 +1,6 @@
 """Compare the final loss of a large model's default fragments and overlap with that of blocking syncs, on a CPU.
 
-    python -m benchmarks.streaming_loss [--islands 2] [--steps 4000] [--seeds 1 2 3]
+    python -m benchmarks.streaming_loss [--islands 2] [--steps 3000] [--seeds 1 2 3] [--warm-start 1000]
 
 The Llama of 82,000 parameters of `speed_up` trains on the virtual clock, with the production hub and islands. Both arms have
 the default codec and outer step, H = 20, and the same batches in the same order. They begin at the same partly
@@ -28,7 +28,7 @@ STREAMING = BLOCKING | {key: get(LARGE, key) for key in ("semi_sync.fragments", 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--islands", type=int, default=2)
-    parser.add_argument("--steps", type=int, default=4000)
+    parser.add_argument("--steps", type=int, default=3000)
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument(
         "--warm-start", type=int, default=1000, help="steps of one model before both arms begin"

@@ -4,6 +4,7 @@ The process still makes all of its writes through ``util.files`` in their order.
 those that are.
 """
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,6 +15,10 @@ from torchtitan_diloco.util.runtime import end_training, start_thread
 
 class _Writer:
     def __init__(self) -> None:
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)  # a data loader's worker has no writing thread
+
+    def _reset(self) -> None:
         self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._changed = threading.Condition()
         self._queued = 0

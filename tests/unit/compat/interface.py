@@ -34,6 +34,7 @@ RELEASES = (
     "9ec6c6a7",
     "cf978b87",
     "b2b770fb",
+    "fa2fd69c",
 )
 """The commits of releases 0.1.0, 0.2.0 and so on. Each has a folder in ``RELEASED``."""
 REQUIRED = "<required>"
