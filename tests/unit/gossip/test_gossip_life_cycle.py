@@ -12,6 +12,7 @@ from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.semi_sync.methods.gossip import gateway
 from torchtitan_diloco.semi_sync.methods.gossip.state import MIX2, turn_of
 from torchtitan_diloco.util.runtime import in_background
 
@@ -161,3 +162,88 @@ def test_a_joiner_with_other_settings_is_refused():
     with pytest.raises(UserError, match="mix1: 'pair' here, None there"):
         joiner.run()
     member.method.leave("drain")
+
+
+class Partitioned(MemoryMailbox):
+    """The islands in ``cut_off`` and the others do not see each other. The inbox stands for the Lighthouse."""
+
+    cut_off: frozenset[int] = frozenset()
+    reach_the_lighthouse = True
+
+    def _reaches(self, island):
+        return (island in self.cut_off) == (self.status.island in self.cut_off)
+
+    def statuses(self):
+        return {i: status for i, status in super().statuses().items() if self._reaches(i)}
+
+    def listed(self):
+        alive = {i for i, status in self._inbox.statuses().items() if not status.gone}
+        return alive if self.reach_the_lighthouse else alive - self.cut_off
+
+    def last_turns(self):
+        if self.status.island in self.cut_off and not self.reach_the_lighthouse:
+            raise Resumable("the Lighthouse does not answer")
+        return dict(self._inbox.turns)
+
+
+@pytest.fixture
+def no_restarts(monkeypatch):
+    """The final average does not wait for an island that has vanished."""
+    monkeypatch.setattr(gateway, "LINGER_S", 0.0)
+
+
+def cut_at_the_end(count, cut_off, reach_the_lighthouse=True):
+    """Return islands of which some are cut off before their last step, and the class of their mailboxes."""
+    mailbox = type("Mailbox", (Partitioned,), {"reach_the_lighthouse": reach_the_lighthouse})
+    islands = islands_of(config_of(count), 2 * H, mailbox=mailbox)
+    barrier = threading.Barrier(count, lambda: setattr(mailbox, "cut_off", frozenset(cut_off)))
+    for island in islands:
+        island.hooks[2 * H] = barrier.wait
+    return islands, mailbox
+
+
+@pytest.mark.parametrize(
+    "count, cut_off, reach_the_lighthouse", [(2, 1, True), (3, 0, True), (2, 0, False)], ids=str
+)
+@pytest.mark.usefixtures("no_restarts")
+def test_an_island_that_is_cut_off_at_the_end_gets_the_model_of_the_others(
+    count, cut_off, reach_the_lighthouse
+):
+    islands, mailbox = cut_at_the_end(count, [cut_off], reach_the_lighthouse)
+    alone = islands.pop(cut_off)
+    running = in_background(alone.run)
+    assert agree(run_all(islands))
+    mailbox.reach_the_lighthouse = True
+    with pytest.raises(Resumable, match="have finished the run without this one"):
+        running.result(HANG_S)
+    assert not alone.method.complete()
+
+    again = islands_of(config_of(count), 2 * H)
+    for old in (*islands, alone):
+        restore(again[old.number], old)
+    assert agree([islands[0], *run_all(again)])
+
+
+@pytest.mark.usefixtures("no_restarts")
+def test_an_island_takes_the_final_model_once_it_reaches_a_finished_one():
+    (first, second), mailbox = cut_at_the_end(2, [1], reach_the_lighthouse=False)
+    leave = first.method.leave
+    first.method.leave = lambda reason: None
+    running = in_background(second.run)
+    first.run()
+    until(lambda: second.method.gateway.membership.obstacle)
+    mailbox.cut_off = frozenset()
+    running.result(HANG_S)
+    leave("done")
+    assert agree([first, second]) and second.events("heal")[-1]["version"] == 3
+
+
+@pytest.mark.usefixtures("no_restarts")
+def test_an_island_finishes_alone_if_the_others_are_dead():
+    (dead, survivor), _ = cut_at_the_end(2, [0], reach_the_lighthouse=False)
+    running = in_background(dead.run)
+    survivor.run()
+    dead.setup.drain.request("SIGTERM")
+    with pytest.raises(Resumable):
+        running.result(HANG_S)
+    assert survivor.method.complete()

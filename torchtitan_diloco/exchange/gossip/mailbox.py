@@ -45,6 +45,10 @@ class Mailbox(ABC):
         """Return the other live islands."""
         return {i: one for i, one in self.statuses().items() if i != self.status.island and not one.gone}
 
+    def listed(self) -> set[int]:
+        """Return the other islands that the hub or the Lighthouse lists as alive, even if this one cannot reach them."""
+        return set(self.peers())
+
     def start_thread(self, name: str, call: Callable[..., None], *arguments: Any) -> "threading.Thread":
         """Start a thread on which this island or a peer depends until the mailbox stops."""
         return start_thread(name, call, *arguments, on_failure=end_training_unless(self.stopped.is_set))

@@ -52,7 +52,7 @@ class GossipMembership:
         self._outage = ""
         self._last_seen: dict[int, float] = {}
         self.obstacle = ""
-        """Why the run cannot start, while the island waits for that."""
+        """Why the run cannot start or end, while the island waits for that."""
 
     def enter(self, restored: bool, current: bool, saved_round: int = 0) -> Heal | None:
         """Start the run together with the other islands, or join it. Raises UserError if their settings differ.
@@ -126,6 +126,54 @@ class GossipMembership:
                 raise Resumable(f"the final average is pending: {mailbox.outage()}")
             self._wait(self._all_present, mailbox.lighthouse.heartbeat_timeout_s)
         self._wait(none_is_coming, self._config.gossip.wait_s)
+
+    def has_finished_member(self) -> bool:
+        """Whether a present island holds the final model."""
+        return any(round_of(peer) > self._final_round for peer in self._members())
+
+    def may_finish(self, absent: list[int]) -> bool:
+        """Return whether an average without the ``absent`` islands is the final model, or False if a member has that.
+
+        An island cannot tell whether it is cut off or its peers are dead, so the hub or the Lighthouse decides.
+        Raises Resumable if the run has ended without this island, or may yet.
+        """
+        deadline = time.monotonic() + self._patience_s
+        try:
+            while not self.has_finished_member():
+                self.obstacle = self._why_not_final(absent)
+                if not self.obstacle:
+                    return True
+                if self._mailbox.stopped.wait(RETRY_S) or time.monotonic() > deadline:
+                    raise Resumable(f"the final average is pending: {self.obstacle}")
+            return False
+        finally:
+            self.obstacle = ""
+
+    def _why_not_final(self, absent: list[int]) -> str:
+        """Return why the ``absent`` islands may end with another model, or "". Raises Resumable if they have."""
+        mailbox = self._mailbox
+        statuses = mailbox.statuses()
+        turns = {island: status.turn for island, status in statuses.items()}
+        # An island that has left or is joining cannot finish without taking this model.
+        harmless = {island for island, one in statuses.items() if one.gone or one.phase == "joining"}
+        unknown = set(absent) - harmless
+        if unknown:
+            if outage := mailbox.outage():
+                return outage
+            try:
+                turns = mailbox.last_turns() | turns
+            except Resumable as error:
+                return str(error)
+        if finished := [island for island in absent if turns.get(island, 0) // STAGES > self._final_round]:
+            raise Resumable(
+                f"islands {finished} have finished the run without this one; start one of them again, so that it serves "
+                f"the final model. If that was an earlier run of this name, {mailbox.reset}"
+            )
+        rivals = unknown & mailbox.listed()
+        group = set(range(self._config.num_islands)) - set(absent)
+        if rivals and (len(rivals), -min(rivals)) > (len(group), -min(group)):
+            return f"islands {sorted(rivals)} are running, but this island cannot reach them"
+        return ""
 
     def serve_final_state(self) -> None:
         """Stay available until all islands have finished, or none has joined within ``lighthouse.patience_s``."""

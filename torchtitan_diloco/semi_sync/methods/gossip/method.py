@@ -33,6 +33,7 @@ from torchtitan_diloco.semi_sync.methods.gossip.state import (
     Blocks,
     BufferValues,
     GossipState,
+    turn_of,
 )
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.util.runtime import in_background, time
@@ -109,9 +110,9 @@ class Gossip(SemiSync):
                 if verdict.action == "defer":
                     break  # the round waits while the island trains on
                 self._finish_round(began, verdict)
+                is_behind = gateway.connected and gateway.membership.is_behind(gateway.mixer.missed())
             else:
-                self._finish_run()
-            is_behind = gateway.connected and gateway.membership.is_behind(gateway.mixer.missed())
+                is_behind = not self._finish_run()
             if self.group.broadcast(is_behind):
                 heal = gateway.run(
                     lambda: gateway.membership.catch_up(),
@@ -129,6 +130,8 @@ class Gossip(SemiSync):
             self.gateway.mixer.stretch = stretch_name(self.setup.island, self.setup.incarnation, self.taken)
             self.gateway.mixer.begin_round()
             self.gateway.mixer.anchor_report = self.guard.in_anchor
+            if self.complete():  # an island that was cut off must learn of the end
+                self.gateway.mailbox.record_turn(turn_of(self.outer.round))
             if self.outer.round < self.clock.slots:
                 self._mix1 = in_background(self.gateway.mixer.mix1)
 
@@ -260,15 +263,22 @@ class Gossip(SemiSync):
         self.gateway.run(collect, "Mix1")
         return mixed
 
-    def _finish_run(self) -> None:
+    def _finish_run(self) -> bool:
+        """Take the final average. Return False if a peer has finished without this island, which must take its model."""
         began = time.monotonic()
         mean = Blocks()
 
-        def average() -> None:
-            self.gateway.membership.await_stragglers()
+        def average() -> bool:
+            membership = self.gateway.membership
+            membership.await_stragglers()
+            if membership.has_finished_member():
+                return False
             mean.update(self.gateway.mixer.final_average())
+            absent = self.gateway.mixer.absent()
+            return not absent or membership.may_finish(absent)
 
-        self.gateway.run(average, "the final average")
+        if not self.gateway.run(average, "the final average"):
+            return False
         self.outer.anchor = mean
         if self.group.is_gateway and (absent := self.gateway.mixer.absent()):
             self.setup.trace.alert(
@@ -278,6 +288,7 @@ class Gossip(SemiSync):
         rejected = self.group.is_gateway and self.guard.settle(None, self.gateway.mixer.of_anchor, None)
         cause: Cause = "rejected" if rejected else "non_finite"
         self._advance(began, tokens=0, digest=digest_of(mean), cause=cause)
+        return True
 
     def _stop_if_interrupted(self) -> None:
         """Leave the round open if a drain cut it short, so that the resumed run repeats its mixes."""
