@@ -49,6 +49,8 @@ class Header:
         generation: That of the anchor's history (see ``rollback``).
         lease: With elastic data, the island's request. Its positions are then those of leases (see ``leases``).
         heads: Those of all fragments, if there are several and the slot waits for all members.
+        restored_at: If a decoupled delta includes progress from a checkpoint, the run's next slot when the island
+            restored that. An earlier hub may have merged that progress, in a history that passes this slot.
     """
 
     island: Natural
@@ -71,15 +73,19 @@ class Header:
     generation: Natural = 0
     lease: Request | None = None
     heads: tuple[Head, ...] = ()
+    restored_at: Natural | None = None
 
     def conflicts_with(self, heads: Sequence[Head]) -> bool:
         """Whether the sender's history has left that of ``heads``, so that both may have merged the same samples."""
         return heads_conflict(self.heads, heads, has_leases=self.lease is not None)
 
     def to_json(self) -> dict[str, Any]:
+        fields = asdict(self)
+        if self.restored_at is None:
+            del fields["restored_at"]
         return {
             name: value
-            for name, value in asdict(self).items()
+            for name, value in fields.items()
             if value or name not in ("moments", "generation", "lease", "heads")
         }
 

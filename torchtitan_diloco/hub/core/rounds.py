@@ -416,6 +416,9 @@ class QuorumRounds(RoundPolicy):
         recent = 0 <= self._staleness(header) <= self._options.max_staleness
         if bases := self._oldest_bases.get(header.island):
             recent &= header.version >= bases[header.fragment]
+        if header.restored_at is not None and self._staleness(header):
+            # The hub has since adopted slots without their receipts, and one of them may have merged this progress.
+            recent &= self._run.receipts_of(header.island).since <= header.restored_at
         has_work = header.finite and header.steps > 0 and header.tokens > 0
         return has_work and same_history and recent
 

@@ -140,8 +140,9 @@ class DecoupledEntry(Entry):
                 self._recover_feedback(delta, values)
             elif fate == "lost" and loop.session:
                 loop.session.wire.reset(delta.fragment)
+        slot = loop.gateway.outer.slot if loop.gateway else 0
         # The account counts this join only when it opens.
-        loop.saved_progress.resumed(loop.token_account.joins + 1)
+        loop.saved_progress.resumed(loop.token_account.joins + 1, slot)
         if "kept" in fates and aside.positions:
             loop.data.seek(loop.outer, aside.positions)  # their samples are in the weights again
 

@@ -142,6 +142,7 @@ class Gateway:
         # The version for which each fragment's unsent progress would be on time.
         self._bases = [state.version for state in self.outer.states]
         self._sent: dict[int, Sent] = {}
+        self._restored_at: dict[int, int] = {}  # ``Header.restored_at`` of each fragment's unsent progress
         self._step = step  # as last reported to the hub
         self._stepped: float | None = None
         self._step_time = UsualDuration()
@@ -392,6 +393,8 @@ class Gateway:
         )
         if delta is None:
             header = replace(header, steps=0, tokens=0)
+        else:
+            header = replace(header, restored_at=self._restored_at.pop(index, None))
         # The following steps build on this delta, so they are on time for the version that merges it.
         self._bases[index] = state.version + 1
         self._forecast.sent(index, state.version)
@@ -461,6 +464,7 @@ class Gateway:
     def restart(self, index: int) -> None:
         """Record that a fragment was overwritten with its anchor."""
         self._bases[index] = self.outer.states[index].version
+        self._restored_at.pop(index, None)
 
     # ---- stopping and resuming -------------------------------------------------------------------------------------
 
@@ -472,11 +476,23 @@ class Gateway:
         self.follower.pause()
         loop.data_path.flush()
         sent = [each.header for each in self._sent.values() if each.header.finite and not each.abandoned]
-        deltas = [SavedDelta(h.fragment, h.version, h.steps, h.tokens, h.slot, in_flight=True) for h in sent]
+        deltas = [
+            SavedDelta(
+                h.fragment, h.version, h.steps, h.tokens, h.slot, in_flight=True, restored_at=h.restored_at
+            )
+            for h in sent
+        ]
         for i, state in enumerate(self.outer.states):
             number = self.number(i) if can_send and self.number(i) < loop.clock.slots else None
             base = min(self._bases[i], state.version)
-            unsent = SavedDelta(i, base, loop.counters.steps[i], loop.counters.tokens[i], number)
+            unsent = SavedDelta(
+                i,
+                base,
+                loop.counters.steps[i],
+                loop.counters.tokens[i],
+                number,
+                restored_at=self._restored_at.get(i),
+            )
             deltas.append(unsent)
             # The checkpoint precedes the upload, and its account must already expect the receipt.
             if number is not None and unsent.steps:
@@ -502,6 +518,7 @@ class Gateway:
     def resume(self, delta: SavedDelta) -> None:
         """Record that a fragment's unsent progress includes a delta from the checkpoint."""
         self._bases[delta.fragment] = min(delta.base, self._bases[delta.fragment])
+        self._restored_at[delta.fragment] = self.outer.slot
 
     # ---- accounting ------------------------------------------------------------------------------------------------
 

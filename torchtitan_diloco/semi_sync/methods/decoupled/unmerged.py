@@ -47,6 +47,7 @@ class SavedDelta(Struct, frozen=True):
         number: The number under which the island sent it or was about to; None if it did neither.
         in_flight: Whether it was sent before the stop. The checkpoint then has it as a tensor. Otherwise it is the
             difference between the checkpoint's anchor and its weights.
+        restored_at: See ``Header``.
     """
 
     fragment: int
@@ -55,6 +56,7 @@ class SavedDelta(Struct, frozen=True):
     tokens: int
     number: int | None
     in_flight: bool = False
+    restored_at: int | None = None
 
     @property
     def tensor_name(self) -> str:
@@ -86,6 +88,9 @@ def fates(
         if now != before:  # otherwise no slot can have merged the delta
             if receipts and has_unknown_receipt(delta.fragment, receipts):
                 return "lost"  # that later delta may have included this one
+            if receipts and delta.restored_at is not None and receipts.since > delta.restored_at:
+                receipt = receipts.find(delta.number) if delta.number is not None else None
+                return "merged" if receipt and receipt.merged else "lost"
             if delta.number is not None:
                 if receipts and (receipt := receipts.find(delta.number)):
                     return "merged" if receipt.merged else "lost"
@@ -164,13 +169,13 @@ class SavedProgress:
         self.fates = fates(self.deltas or (), saved, current, receipts, max_staleness)
         return self.fates
 
-    def resumed(self, incarnation: int) -> None:
-        """Record that the kept deltas are part of this incarnation's unsent progress."""
+    def resumed(self, incarnation: int, slot: int) -> None:
+        """Record that the kept deltas are part of this incarnation's unsent progress. ``slot`` is the run's next one."""
         kept = [d for d, fate in zip(self.deltas or (), self.fates, strict=True) if fate == "kept"]
         self.deltas = None
         if kept:
             self._record = _Restored(
-                self._saved_by, incarnation, [replace(delta, number=None) for delta in kept]
+                self._saved_by, incarnation, [replace(delta, number=None, restored_at=slot) for delta in kept]
             )
             self._write()
 
