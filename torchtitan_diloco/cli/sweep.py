@@ -27,6 +27,7 @@ from torchtitan_diloco.workflows.run.display import say
 from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder
 from torchtitan_diloco.workflows.run.launch import Dependencies, Request
 from torchtitan_diloco.workflows.run.sweep.grid import SEED_KEYS, Arm, Point, expand, parse_axes, read_arms
+from torchtitan_diloco.workflows.run.sweep.inputs import Inputs
 from torchtitan_diloco.workflows.run.sweep.results import Results
 from torchtitan_diloco.workflows.run.sweep.trials import (
     FINAL,
@@ -34,6 +35,7 @@ from torchtitan_diloco.workflows.run.sweep.trials import (
     Trial,
     as_edition_2,
     require_same_data,
+    require_same_inputs,
     shared_state,
     train,
 )
@@ -79,6 +81,8 @@ class Sweep:
     folder: Path
     trials: list[Trial]
     keep_checkpoints: bool
+    outdated: int
+    """The number of stored runs with equal settings, but other code or initial weights."""
 
 
 def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
@@ -89,6 +93,11 @@ def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
     states = Counter(trial.outcome().state for trial in sweep.trials)
     listed = ", ".join(f"{number} {state}" for state, number in states.items())
     say(edges.console, f"sweep folder {sweep.folder} | {len(sweep.trials)} runs: {listed}")
+    if sweep.outdated:
+        say(
+            edges.console,
+            f"not reusing {sweep.outdated} runs, since the code or the initial weights have changed",
+        )
     if any(not trial.request.config.data.sources for trial in sweep.trials):
         say(edges.console, "warning: without [[data.sources]], the seeds do not change the sample order")
     if options.dry_run:
@@ -125,25 +134,29 @@ def plan(options: SweepOptions, overrides: Sequence[str]) -> Sweep:
         # Like a run, a sweep keeps the defaults that it began with. Its points could not be compared otherwise.
         with suppress(UserError):
             begun = _trials(options, [*overrides, "--job.edition=1"], points)
-            if any(names.earlier_name(trial.request) for trial in begun):
+            if any(names.began_before_1_0(trial.request) for trial in begun):
                 trials = begun
     elif names.has_runs:
         begun = list(map(as_edition_2, trials))
         if any(
-            trial.request.config.job.edition == 2 and names.earlier_name(trial.request) for trial in begun
+            trial.request.config.job.edition == 2 and names.began_before_1_0(trial.request) for trial in begun
         ):
             trials = begun
     for trial in trials:
-        trial.request.config.job.name = names.name(trial.point, trial.seed, trial.request)
-    return Sweep(folder, trials, options.keep_checkpoints)
+        trial.request.config.job.name = names.name(trial)
+    return Sweep(folder, trials, options.keep_checkpoints, len(names.outdated))
 
 
 def _trials(options: SweepOptions, overrides: Sequence[str], points: Sequence[Point]) -> list[Trial]:
     trials = []
+    inputs: dict[str, Inputs] = {}
     for seed in range(options.first_seed, options.first_seed + options.seeds):
         for point in points:
             seeds = (f"--{key}={seed}" for key in SEED_KEYS)
-            trials.append(Trial(point, seed, _request(options, [*overrides, *point.overrides, *seeds])))
+            request = _request(options, [*overrides, *point.overrides, *seeds])
+            if point.label not in inputs:
+                inputs[point.label] = Inputs.of(request.config)
+            trials.append(Trial(point, seed, request, inputs[point.label]))
     return trials
 
 
@@ -156,6 +169,7 @@ def execute(sweep: Sweep, edges: Dependencies) -> int:
             for number, trial in enumerate(sweep.trials, 1):
                 edges.stop.check()
                 if trial.outcome().state not in FINAL:
+                    require_same_inputs(trial)
                     title = f"[{number}/{len(sweep.trials)}] {trial.label}"
                     say(edges.console, title, style="bold")
                     outcome = train(

@@ -123,6 +123,13 @@ def is_known(setting: str, name: str) -> bool:
     return setting in EXTENSIBLE and (name in _added[setting] or name in _declared(setting))
 
 
+def module_of_plugin(setting: str, name: str) -> str:
+    """Return the module that an entry point declares for a name, or "" if there is none."""
+    if name in SHIPPED[setting]:
+        return ""
+    return next((entry.module for entry in _scanned(setting, *sys.path) if entry.name == name), "")
+
+
 def installed(setting: str) -> dict[str, str]:
     """Map the plug-in names that this process can use to their packages, or to "" if they have no entry point."""
     entries = _scanned(setting, *sys.path)

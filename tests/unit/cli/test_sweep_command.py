@@ -2,6 +2,7 @@
 
 import csv
 import json
+import os
 import re
 import shlex
 from contextlib import closing
@@ -15,7 +16,7 @@ from torchtitan_diloco.cli import init, sweep
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.run.folder import RunFolder
-from torchtitan_diloco.workflows.run.sweep import trials
+from torchtitan_diloco.workflows.run.sweep import inputs, trials
 
 FOLDER = Path("outputs/quickstart.sweep")
 RATES = "semi_sync.outer.lr"
@@ -87,6 +88,70 @@ def test_a_run_with_other_settings_is_not_reused(launcher, change):
         file.write_text(file.read_text().replace("warmup_steps = 10", "warmup_steps = 11"))
     run(f"--seeds 1 {change}")
     assert launcher.found_folder == [False, False]
+
+
+@pytest.fixture
+def own_files(monkeypatch):
+    """Give the sweep a plug-in that imports a helper, and initial weights."""
+    monkeypatch.syspath_prepend(Path.cwd())
+    Path("swept_plugin.py").write_text("import json\ndef merge():\n    from swept_helpers import rate\n")
+    Path("swept_helpers").mkdir()
+    Path("swept_helpers/rate.py").write_text("RATE = 1\n")
+    Path("weights").mkdir()
+    Path("weights/__0_0.distcp").write_bytes(b"1")
+    monkeypatch.setattr(inputs, "module_of_plugin", lambda setting, name: "swept_plugin")
+    monkeypatch.setattr(sweep, "_require_valid", lambda *_: None)  # these weights cannot be loaded
+    return "--seeds 1 --checkpoint.initial_load_path weights"
+
+
+@pytest.mark.parametrize(
+    "file, text, is_reused",
+    [
+        ("swept_plugin.py", "import json\n", False),
+        ("swept_helpers/rate.py", "RATE = 20\n", False),
+        ("weights/__0_0.distcp", "20", False),
+        ("swept_helpers/rate.py", "RATE = 1  # a remark\n", True),
+        ("weights/scores.json", "{}", True),
+        ("unrelated.py", "RATE = 2\n", True),
+    ],
+)
+def test_a_run_is_reused_only_with_the_same_code_and_initial_weights(
+    launcher, own_files, capsys, file, text, is_reused
+):
+    run(own_files)
+    path = Path(file)
+    before = path.read_bytes() if path.exists() else b""
+    path.write_text(text)
+    run(own_files)
+    assert launcher.found_folder == [False] * (1 if is_reused else 2)
+    assert ("not reusing 1 runs" in capsys.readouterr().out) != is_reused
+    path.write_bytes(before)
+    launcher.take()
+    run(own_files)
+    assert not launcher.take()
+
+
+def test_a_run_of_release_1_0_is_reused_until_one_of_its_files_changes(launcher, own_files):
+    run(own_files)
+    (folder,) = FOLDER.glob("runs/*")
+    folder = folder.rename(folder.with_suffix(""))
+    run(own_files)
+    assert len(launcher.configs) == 1
+    os.utime(folder, (0, 0))  # as if the files had been written since
+    run(own_files)
+    assert len(launcher.configs) == 2
+
+
+def test_a_change_of_the_code_during_a_sweep_stops_it(launcher, own_files):
+    def edit(config, edges):
+        Path("swept_helpers/rate.py").write_text("RATE = 20\n")
+        write_run(config, 1.0)
+        return 0
+
+    launcher.special = {2: edit}
+    with pytest.raises(UserError, match="have changed during the sweep"):
+        run(f"{own_files} --grid {RATES}=2,1")
+    assert launcher.take() == [(2, 1)]
 
 
 def test_a_changed_corpus_is_refused(launcher):

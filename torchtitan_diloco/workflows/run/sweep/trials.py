@@ -34,6 +34,7 @@ from torchtitan_diloco.workflows.run.launch import DEVICE_DEFAULTS, Dependencies
 from torchtitan_diloco.workflows.run.server import LocalServer
 from torchtitan_diloco.workflows.run.supervisor import Phase, Supervisor
 from torchtitan_diloco.workflows.run.sweep.grid import FOLDER_KEYS, Point
+from torchtitan_diloco.workflows.run.sweep.inputs import Inputs
 
 OUTCOME = "outcome.json"
 State = Literal["done", "diverged", "failed", "unfinished", "pending"]
@@ -56,6 +57,7 @@ class Trial:
     point: Point
     seed: int
     request: Request
+    inputs: Inputs
 
     @property
     def label(self) -> str:
@@ -79,23 +81,41 @@ class Trial:
 
 
 class RunNames:
-    """Names each run after a digest of its settings, so that a run is reused only for equal settings."""
+    """Names each run after the digests of its settings and its ``Inputs``, so that it is reused only if both are equal.
+
+    Attributes:
+        outdated: The stored runs that ``name`` has passed over, because their inputs were different.
+    """
 
     def __init__(self, folder: Path) -> None:
+        self._folder = folder
         self._known = {path.name.rpartition("-")[2]: path.name for path in sorted(folder.glob("*-seed*-*"))}
         self.has_runs = bool(self._known)
+        self.outdated: set[str] = set()
 
-    def earlier_name(self, request: Request) -> str | None:
-        """Return the name of the run with these settings, if a release before 1.0 has started it."""
-        return self._known.get(_earlier_digest(request))
+    def began_before_1_0(self, request: Request) -> bool:
+        """Return whether a release before 1.0 has started the run with these settings."""
+        return _earlier_digest(request) in self._known
 
-    def name(self, point: Point, seed: int, request: Request) -> str:
-        """Return the name of a run with these settings, even if another point started it, or else a new one."""
-        if earlier := self.earlier_name(request):
-            return earlier
-        digest = settings_digest(request)
-        stem = re.sub(r"[^A-Za-z0-9_.=+-]+", "_", point.label).lstrip(".-")[:120]
-        return self._known.setdefault(digest, f"{stem}-seed{seed}-{digest}")
+    def name(self, trial: Trial) -> str:
+        """Return the name of an equal run, even if another point started it, or else a new one."""
+        settings = (_earlier_digest(trial.request), settings_digest(trial.request))
+        key = ".".join(filter(None, (settings[-1], trial.inputs.digest)))
+        if key not in self._known:
+            # Up to release 1.0.0, a name had no digest of the inputs. Their times show whether they have changed since.
+            for name in filter(None, map(self._known.get, settings)):
+                if not trial.inputs.digest or trial.inputs.changed_at <= _began_at(self._folder / name):
+                    return name
+            self.outdated |= {
+                name for each, name in self._known.items() if each.partition(".")[0] in settings
+            }
+        stem = re.sub(r"[^A-Za-z0-9_.=+-]+", "_", trial.point.label).lstrip(".-")[:120]
+        return self._known.setdefault(key, f"{stem}-seed{trial.seed}-{key}")
+
+
+def _began_at(folder: Path) -> float:
+    """Return the epoch time of the oldest entry in a run's folder."""
+    return min(path.lstat().st_mtime for path in (folder, *folder.iterdir()))
 
 
 def settings_digest(request: Request) -> str:
@@ -167,6 +187,15 @@ def require_same_data(trials: Iterable[Trial], data: Mapping[str, DataIdentity])
                 f"data.sources: the corpus or the tokenizer has changed since {trial.folder} was trained; restore "
                 "it, or give another --job.name to start a new sweep"
             )
+
+
+def require_same_inputs(trial: Trial) -> None:
+    """Raise UserError if the trial's code or initial weights have changed since the sweep has named it."""
+    if Inputs.of(trial.request.config).digest != trial.inputs.digest:
+        raise UserError(
+            f"the code or the initial weights have changed during the sweep, so {trial.label} could not be compared with "
+            "the earlier runs; undo the change to resume, or repeat the command to train all runs again"
+        )
 
 
 def train(trial: Trial, data: DataIdentity, edges: Dependencies, *, keep_checkpoints: bool) -> Outcome:
