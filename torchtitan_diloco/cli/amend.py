@@ -122,6 +122,11 @@ def read_stages(file: Path | None, overrides: Sequence[str]) -> Request | None:
     from torchtitan_diloco.workflows.check.stored_run import staged_sources  # slow: imports Arrow
 
     resolved = load_config(file, overrides, needs_plugins=False)
+    if not resolved.config.stages and STAGES not in resolved.written:
+        raise UserError(
+            f"{file} has no [[{STAGES}]]; name the file that has them. To remove all stages that have not begun, write "
+            f"`{STAGES} = []` at the top of the file"
+        )
     request: dict[str, Any] = {STAGES: plan_of(resolved.config)}
     # The name of a source depends on data.held_out, whose default is the run's.
     if resolved.defaults.source is DefaultsSource.RUN and (added := staged_sources(resolved.config)):

@@ -199,6 +199,20 @@ def test_stages_come_from_the_named_file_and_do_not_keep_the_budget_up(run: Path
         main([str(run), "--stages"])
 
 
+@pytest.mark.parametrize(
+    "text", ["", "# stages\n", FILE.format(method="diloco")], ids=["empty", "a comment", "a run"]
+)
+def test_only_an_empty_list_removes_the_stages(run: Path, text: str) -> None:
+    words = [str(run), "--stages-from", "stages.toml", "--no-wait"]
+    Path("stages.toml").write_text(text)
+    with pytest.raises(UserError, match=r"stages\.toml has no \[\[stages\]\].*`stages = \[\]`"):
+        main(words)
+    assert not asked(run / "island-0")
+    Path("stages.toml").write_text(f"stages = []\n{text}")
+    assert main(words) == 0
+    assert list(asked(run / "island-0").values()) == [{"stages": []}]
+
+
 def test_a_finished_run_keeps_stages_for_when_it_is_lengthened(run: Path, capsys) -> None:
     for island in run.glob("island-*"):
         state(island, "done")
