@@ -173,6 +173,40 @@ def test_a_sites_setup_reaches_no_other_site():
         assert (b"ZERO_SECRET" in text, b"ONE_SECRET" in text) == (island == 0, island == 1)
 
 
+@pytest.mark.parametrize(
+    "key, line",
+    [
+        ("setup", "export HF_TOKEN=SESAME"),
+        ("setup", "export WANDB_API_KEY='SESAME'"),
+        ("setup", "export HTTPS_PROXY=http://me:SESAME@proxy:3128"),
+        ("setup", "hf auth login --token SESAME"),
+        ("setup", "wandb login SESAME0123456789abcdef"),
+        ("directives", "--export=ALL,AWS_SECRET_ACCESS_KEY=SESAME"),
+    ],
+)
+def test_a_secret_in_the_shared_slurm_section_is_refused(capsys, key, line):
+    edit('account = "ours"', f'{key} = ["{line}"]')
+    before = contents()
+    assert hub("init run.toml") == 2
+    said = "".join(capsys.readouterr())
+    assert f"slurm.{key}[0] spells out a secret" in said and "SESAME" not in said
+    assert contents() == before
+
+
+def test_the_shared_setup_reaches_only_the_sites_that_run_it():
+    lines = [
+        "module load cuda pytorch/2.14",
+        "export TOKENIZERS_PARALLELISM=false HF_TOKEN_PATH=/a/b MAX_TOKENS=5 MONKEY=1",
+        "export HF_TOKEN=$(cat ~/.hf_token) SSH_KEY=~/.ssh/id HTTPS_PROXY=http://me:$PASS@proxy:3128",
+    ]
+    edit('account = "ours"', f"setup = {lines}")
+    assert hub("init run.toml") == 0
+    shared = [
+        tomllib.loads(Path(f"sites/island-{i}/run.toml").read_text())["slurm"].get("setup") for i in range(3)
+    ]
+    assert shared == [lines, None, lines]
+
+
 def test_a_second_init_updates_the_sites_and_keeps_credentials_and_revocations(capsys):
     assert hub("init run.toml") == hub("revoke run.toml 1") == 0
     before = contents()

@@ -24,6 +24,7 @@ from torchtitan_diloco.slurm.sites.requirements import broken_transport, kind_at
 from torchtitan_diloco.standalone.forward import ADDRESS_FILE
 from torchtitan_diloco.standalone.mirror import RCLONE
 from torchtitan_diloco.util.network import url_of
+from torchtitan_diloco.workflows.init.shared_secrets import COMMAND_KEYS, require_no_shared_secret
 
 COMMANDS = "commands.txt"
 PROGRAM = "torchtitan-diloco"
@@ -213,6 +214,7 @@ def _finished(run: Resolved, island: int, transport: dict[str, str], setup: list
     Its paths stay as written, for the site to expand.
     """
     document: dict[str, Any] = tomli.loads(run.path.read_text("utf-8-sig"))
+    require_no_shared_secret(document, list(run.config.island_ids))
     document.setdefault("job", {})["name"] = run.config.job.name
     document.setdefault("transport", {}).update(transport)
     if setup:
@@ -225,6 +227,10 @@ def _finished(run: Resolved, island: int, transport: dict[str, str], setup: list
         if table["id"] == island:
             for key in transport:
                 table.get("transport", {}).pop(key, None)
+            for key in (
+                table.get("slurm", {}).keys() & COMMAND_KEYS
+            ):  # the shared lines are for the other sites
+                document.get("slurm", {}).pop(key, None)
         elif "slurm" in table:  # lines such as slurm.setup can hold that site's secrets
             table["slurm"] = {key: value for key, value in table["slurm"].items() if key in JOB_SIZE}
     if transport.get("kind") == SPOOL and "lighthouse.patience_s" not in run.written:
