@@ -4,11 +4,12 @@ import filecmp
 import json
 import os
 import re
-import tomllib
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+
+import tomli
 
 from torchtitan_diloco.config.defaults import KEPT_KEYS, KEYS
 from torchtitan_diloco.config.load import load_config
@@ -31,8 +32,8 @@ _TRAINED_TOKENIZER = re.compile(r"(?<=-tokenizer-)[0-9a-f]{8}$")
 def is_earlier_starting_file(file: Path, text: str, recipe: str) -> bool:
     """Return whether an earlier `init` wrote ``file`` for this text from the TOML ``recipe``. That run must resume."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-        written = tomllib.loads(file.read_text(encoding="utf-8"))
-        return text_of_0_6(written, tomllib.loads(recipe)) == as_written(os.path.expanduser(text))
+        written = tomli.loads(file.read_text(encoding="utf-8-sig"))
+        return text_of_0_6(written, tomli.loads(recipe)) == as_written(os.path.expanduser(text))
     return False
 
 

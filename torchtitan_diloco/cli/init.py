@@ -2,11 +2,11 @@
 
 import os
 import textwrap
-import tomllib
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated
 
+import tomli
 import tyro
 
 from torchtitan_diloco import assets
@@ -114,7 +114,7 @@ def main(argv: list[str]) -> int:
         known = recipes()
         width = max(map(len, known))
         for name, text in known.items():
-            print(f"{name:<{width}}  {tomllib.loads(text)['job']['description']}")
+            print(f"{name:<{width}}  {tomli.loads(text)['job']['description']}")
         return 0
 
     usual = CLUSTER_RECIPE if options.sites else DEFAULT_RECIPE

@@ -1,7 +1,6 @@
 """Inspect a TOML file as it is written, without loading it as a run: its depth, its values and the lines of its keys."""
 
 import re
-import tomllib
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -37,7 +36,7 @@ def too_deep(value: object, levels: int = MAX_DEPTH) -> bool:
 
 def written_values(toml: str) -> dict[str, Any]:
     """Return a file's values by dotted key. An array of tables is one value. Raises ValueError if it is not TOML."""
-    return dict(flatten(tomllib.loads(toml)))
+    return dict(flatten(tomli.loads(toml)))
 
 
 def changed_keys(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:

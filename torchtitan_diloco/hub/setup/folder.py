@@ -6,12 +6,12 @@ Every file is private to its owner and replaced atomically, so that a running hu
 import fcntl
 import os
 import secrets
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+import tomli
 import tomli_w
 
 from torchtitan_diloco.config.schema.diloco import HubConfig
@@ -174,7 +174,7 @@ class HubFolder:
         if not (self.path / CONFIG).exists():
             raise UserError(f"{self.path} has no {CONFIG}; give the run's TOML file instead of the folder")
         try:
-            config = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
+            config = tomli.loads((self.path / CONFIG).read_text("utf-8-sig"))
             hub = config.get("syncer", {}) | config.get("hub", {})
             for key, name in (("tokens", TOKENS), ("cert", CERT)):
                 given = os.path.expandvars(os.path.expanduser(hub.get(key, name)))

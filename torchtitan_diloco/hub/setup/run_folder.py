@@ -1,10 +1,10 @@
 """The folder of a hub that starts from the run's own file, which names its certificate and tokens."""
 
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import tomli
 import tomli_w
 
 from torchtitan_diloco.config.defaults import bind_for
@@ -120,7 +120,7 @@ class RunHubFolder(HubFolder):
     def _refuse_other_state(self) -> None:
         """A hub that has started from hub.toml so far must keep its state when it changes to the run's file."""
         try:
-            written = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
+            written = tomli.loads((self.path / CONFIG).read_text("utf-8-sig"))
             state = self.path / (written.get("syncer", {}) | written.get("hub", {}))["dir"]
         except (OSError, ValueError, LookupError, TypeError):
             return
@@ -135,7 +135,7 @@ class RunHubFolder(HubFolder):
         """The sites' commands and the backup script serve one run. A run that has changed its name keeps its file's."""
         for file in sorted((self.path / SITES).glob(f"{island_name('*')}/*.toml")):
             try:
-                name = tomllib.loads(file.read_text("utf-8-sig"))["job"]["name"]
+                name = tomli.loads(file.read_text("utf-8-sig"))["job"]["name"]
             except (OSError, ValueError, LookupError, TypeError):
                 continue  # `hub init` has not written it
             if name != self._run.config.job.name and file.name != self._run.path.name:

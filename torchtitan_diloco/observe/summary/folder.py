@@ -10,7 +10,6 @@ import os
 import re
 import threading
 import time
-import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
@@ -19,6 +18,7 @@ from functools import reduce
 from pathlib import Path
 
 import msgspec
+import tomli
 from msgspec.structs import replace
 
 from torchtitan_diloco.errors import UserError
@@ -146,7 +146,7 @@ class RunFolder:
     def _add_configuration(self, run: Run) -> None:
         """Fill in what the events of older versions lack. Only `run` writes config.toml, so it is optional."""
         with suppress(OSError, ValueError, LookupError, TypeError):  # the file may have any content
-            config = tomllib.loads(RunPaths(self._path).config.read_text("utf-8-sig"))
+            config = tomli.loads(RunPaths(self._path).config.read_text("utf-8-sig"))
             run.expect(int(config["semi_sync"]["num_islands"]))
             sites = {table["id"]: str(table.get("site", "")) for table in config.get("islands", ())}
             for island, report in run.islands.items():

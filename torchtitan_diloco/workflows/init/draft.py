@@ -2,13 +2,13 @@
 
 import math
 import re
-import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import tomli
 import tomli_w
 
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
@@ -104,7 +104,7 @@ class Draft:
         self.token: Path | None = None
         self.remarks: list[str] = []
         self._recipe = recipe
-        self._document = tomllib.loads(recipe)
+        self._document = tomli.loads(recipe)
         self._comments = {
             path: found[1]
             for path, number in key_lines(recipe).items()
@@ -148,7 +148,7 @@ class Draft:
         self.get("islands")[island].setdefault(section, {})[name] = value
 
     def toml(self) -> str:
-        if self._document == tomllib.loads(self._recipe):
+        if self._document == tomli.loads(self._recipe):
             return self._recipe
         shared = {name: value for name, value in self._document.items() if name != "islands"}
         text = tomli_w.dumps(shared)

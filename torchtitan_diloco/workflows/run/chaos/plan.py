@@ -1,11 +1,12 @@
 """The kinds of faults, and their schedules, which are scripted or drawn from a seed."""
 
-import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import Any, Literal, cast, get_args
+
+import tomli
 
 from torchtitan_diloco.errors import UserError
 
@@ -67,10 +68,10 @@ class Plan:
 def load_plan(path: Path, islands: Collection[int], *, seed: int | None = None) -> Plan:
     """Load a plan; ``seed`` overrides the file's seed. Raise UserError naming any invalid key."""
     try:
-        return _plan(tomllib.loads(path.read_text(encoding="utf-8")), islands, seed)
+        return _plan(tomli.loads(path.read_text(encoding="utf-8-sig")), islands, seed)
     except OSError as error:
         raise UserError(f"--plan {path}: cannot be read: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except (tomli.TOMLDecodeError, UnicodeDecodeError) as error:
         raise UserError(f"--plan {path}: is not valid TOML: {error}") from None
     except UserError as error:
         raise UserError(f"--plan {path}: {error}") from None

@@ -8,7 +8,6 @@ import re
 import signal
 import sys
 import time
-import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import tomli
 import tomli_w
 
 from torchtitan_diloco import assets
@@ -211,7 +211,7 @@ def for_reference(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def tiny_run(settings: Mapping[str, Any]) -> str:
     """Return the TOML file of the tiny run with these dotted settings."""
-    document = tomllib.loads(CONFIG.read_text(encoding="utf-8"))
+    document = tomli.loads(CONFIG.read_text(encoding="utf-8"))
     for key, value in settings.items():
         *parents, name = key.split(".")
         table = document
