@@ -102,8 +102,10 @@ class Account:
         wanted = len(self.events(island, "inner")) + count
         until_ready(process, lambda: len(self.events(island, "inner")) >= wanted, self.log)
 
-    def copy_token_from(self, other: "Account") -> None:
-        shutil.copyfile(other.token, self.token)
+    def copy_token_from(self, other: "Account") -> Path:
+        copy = Path(shutil.copy(other.token, self.home / "run.token"))
+        os.chown(copy, self._uid, self._uid)
+        return copy
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
@@ -153,18 +155,21 @@ def test_an_island_joins_only_with_a_copy_of_the_token(accounts, method, server)
     colleague.train(guest, *flags).wait(HANG_S)
     state = read_state(colleague.home / f"outputs/run/island-{guest}")
     assert (state.state, state.phase) == ("resume", "membership wait"), colleague.log.read_text()
-    assert f"scp -p HOST:.config/torchtitan-diloco/token {colleague.token}" in state.reason
+    assert "scp -p HOST:.config/torchtitan-diloco/token NEW_FILE" in state.reason
     assert not colleague.events(guest, "heal") and not colleague.events(guest, "inner")
     owner.await_steps(first, 0, 10)
     assert not owner.events(0, "error")
 
     if method != "sync":
-        colleague.copy_token_from(owner)
-        colleague.await_steps(colleague.train(1, *flags), 1, 5)
+        copy = colleague.copy_token_from(owner)
+        colleague.await_steps(colleague.train(1, *flags, f"--transport.token_file={copy}"), 1, 5)
         assert colleague.events(1, "heal")
     token = owner.token.read_bytes().strip()
     files = [file for account in accounts for file in account.home.rglob("*") if file.is_file()]
-    assert {file for file in files if token in file.read_bytes()} <= {owner.token, colleague.token}
+    assert {file for file in files if token in file.read_bytes()} <= {
+        owner.token,
+        colleague.home / "run.token",
+    }
     assert owner.token.stat().st_mode & 0o777 == 0o600
 
 

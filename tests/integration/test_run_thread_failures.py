@@ -101,7 +101,7 @@ def test_a_run_finishes_without_a_thread_that_only_watches(tmp_path, corpus, thr
 
 def test_the_lighthouse_serves_on_without_its_marks_thread(tmp_path, corpus):
     config = write_config(tmp_path, corpus)
-    path = _customizing(tmp_path, condition="True", target="net.marks.MarkKeeper.keep", thread="marks")
+    path = _customizing(tmp_path, condition="True", target="net.mark_keeper.MarkKeeper.keep", thread="marks")
     command = [sys.executable, "-m", "torchtitan_diloco", "lighthouse", str(config), "--bind", "127.0.0.1:0"]
     port_file = tmp_path / "port"
     with subprocess.Popen(

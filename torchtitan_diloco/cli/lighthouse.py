@@ -25,12 +25,11 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.fields import get
-from torchtitan_diloco.config.schema.monitoring import AlertsConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.timeouts import join_timeout_setting
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.restarts import Heartbeat, supervise
-from torchtitan_diloco.net.marks import MarkKeeper, NewReplicas
+from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.util.logs import log_to_stderr
@@ -137,7 +136,7 @@ def main(argv: Sequence[str]) -> int:
             options.join_timeout_ms / 1000,
         )
         _warn_of_reach(options.bind.rpartition(":")[0].strip("[]"))
-    serve(options, config.alerts, MarkKeeper(run_folder(config)) if options.file else None)
+    serve(options, config, MarkKeeper(run_folder(config)) if options.file else None)
     return 0
 
 
@@ -217,15 +216,16 @@ def _supervise(options: LighthouseOptions, config: RunConfig, overrides: Sequenc
     return supervise(command, options.port_file, on_failure, options.unattended, frozen_s, "Lighthouse")
 
 
-def serve(options: LighthouseOptions, alerts: AlertsConfig, keeper: MarkKeeper | None) -> None:
+def serve(options: LighthouseOptions, config: RunConfig, keeper: MarkKeeper | None) -> None:
     """Run the server until SIGTERM or SIGINT. With a ``keeper``, the islands' marks outlast it.
 
-    Raises UserError: torchft missing, port taken, address not ours.
+    Raises UserError: torchft missing, port taken, address not ours, stored marks that cannot be signed.
     """
     require_torchft()
     # At TorchFT's default, "info", it logs every quorum: gigabytes a week.
     os.environ.setdefault("RUST_LOG", "warn")
     with _stop_signals_blocked(), ExitStack() as stack:
+        stored = keeper.load(config) if keeper else []
         if keeper:
             stack.enter_context(_failures_shown(keeper.folder))
         heartbeat = Heartbeat()
@@ -236,15 +236,15 @@ def serve(options: LighthouseOptions, alerts: AlertsConfig, keeper: MarkKeeper |
         host = options.bind.rpartition(":")[0]
         own_address = f"http://{_OWN_HOST.get(host, host)}:{port}"
         if keeper:
-            stack.enter_context(_marks_kept(keeper, own_address))
+            stack.enter_context(_marks_kept(keeper, stored, own_address))
         print(f"the Lighthouse listens on {host}:{port}", file=sys.stderr, flush=True)
         if options.port_file is not None:
             write_port(options.port_file, port)
         heartbeat.port = int(port)
-        if alerts.ping_file:
+        if config.alerts.ping_file:
             from torchtitan_diloco.net.alerts import Pings
 
-            start_thread("pings", asyncio.run, Pings(alerts).run(), on_failure=report_only)
+            start_thread("pings", asyncio.run, Pings(config.alerts).run(), on_failure=report_only)
         signal.sigwait(STOP)
 
 
@@ -265,9 +265,9 @@ def _failures_shown(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _marks_kept(keeper: MarkKeeper, address: str) -> Iterator[None]:
-    """Send the stored marks to the Lighthouse at ``address``, and store its marks until the end of this context."""
-    for replica in keeper.load():
+def _marks_kept(keeper: MarkKeeper, stored: list[str], address: str) -> Iterator[None]:
+    """Send the ``stored`` marks to the Lighthouse at ``address``, and store its marks until the end of this context."""
+    for replica in stored:
         _compiled().LighthouseClient(address, connect_timeout=OWN_TIMEOUT).heartbeat(
             replica, timeout=OWN_TIMEOUT
         )

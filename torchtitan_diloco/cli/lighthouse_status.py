@@ -14,8 +14,10 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.warnings import placeholder_warnings
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import marked_reports, marks_status
-from torchtitan_diloco.net.marks import MarkKeeper, marks_of_run, replica_ages
+from torchtitan_diloco.net.marks import marks_to_show, replica_ages
+from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.store.folder import RunPaths
@@ -66,7 +68,7 @@ class KeptMarks:
         if self._config and time.monotonic() - self._read_at >= POLL_S:
             self._read_at = time.monotonic()
             with suppress(UserError, OSError):  # the marks only add to what an island's folder shows
-                if MarkKeeper(run_folder(self._config)).load():
+                if MarkKeeper(run_folder(self._config)).stored(None):
                     self.status, self._run = read_marks(self._config)
         return self._run
 
@@ -78,7 +80,8 @@ def read_marks(config: RunConfig) -> tuple[dict[str, Any], Run]:
     if _has_address(config):
         with suppress(Resumable):
             ages = replica_ages(config.lighthouse.address, TIMEOUT_S)
-    stored = MarkKeeper(folder).load()
+    key = RunKey.if_present(config.transport)
+    stored = MarkKeeper(folder).stored(key)
     if not stored and ages is None:
         raise UserError(
             f"{folder} has neither an island's folder nor {RunPaths.lighthouse_marks}, "
@@ -86,7 +89,7 @@ def read_marks(config: RunConfig) -> tuple[dict[str, Any], Run]:
             f"{config.lighthouse.address}; run `status` at a site that has trained, or on the Lighthouse's host"
         )
     oldest_first = sorted((ages or {}).items(), key=lambda item: -item[1])
-    marks = marks_of_run(stored or [replica for replica, _ in oldest_first], config.job.name)
+    marks = marks_to_show(stored or [replica for replica, _ in oldest_first], config.job.name, key)
     sites = dict.fromkeys(config.island_ids, "") | {table.id: table.site for table in config.islands}
     status = marks_status(config.job.name, marks, sites, config.training.tokens)
     run = Run(config.job.name, marked_reports(marks, status, ages, time.time()))

@@ -10,7 +10,7 @@ to and from the service or its workers, which need no access to the folder.
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -43,6 +43,7 @@ from torchtitan_diloco.net.spool_files import (
     Outbox,
     folders,
     read_piece,
+    reply_key,
 )
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import read_bytes
@@ -145,6 +146,7 @@ class SpoolReader:
         self._run_id = run_id
         self._lease_s = lease_s
         self._broken = broken
+        self._access = service.access
         self._require_protocol = service.require_protocol
         up, down, refused = folders(spool, run_id)
         try:
@@ -265,14 +267,17 @@ class SpoolReader:
         asked = {n.sequence for n in answered if n and mine(n) and n.suffix == "json" and n.kind != NOTE}
         return {n for n in asked if n < until} - sender.read
 
-    async def _handle(self, sender: Sender, message: Message) -> bool:
-        """Handle a request and return whether it is finished."""
-        kind, _, number = message.name.kind.partition("-")
-        handlers = {
+    def handlers(self) -> dict[str, Callable[[Sender, Message, int], Awaitable[bool]]]:
+        """Return the handler of each kind of request."""
+        return {
             "join": self._join, "admit": self._admit, "state": self._state, "slot": self._slot,
             "withdraw": self._withdraw, "leave": self._leave, "rounds": self._rounds, "log": self._log,
         }  # fmt: skip
-        handle = handlers.get(kind)
+
+    async def _handle(self, sender: Sender, message: Message) -> bool:
+        """Handle a request and return whether it is finished."""
+        kind, _, number = message.name.kind.partition("-")
+        handle = self.handlers().get(kind)
         if handle is None:
             sender.done.add(str(message.name))
             return True
@@ -498,6 +503,7 @@ class SpoolReader:
         """Raises Unanswered if a worker no longer has a part, so that the request is handled again."""
         name = to.name
         run = self._hub.run
+        key = self._reply_key(name.member)
 
         def write() -> None:
             try:
@@ -512,9 +518,14 @@ class SpoolReader:
                     lambda n: (n.kind, n.member, n.sequence) == (name.kind, name.member, name.sequence)
                 )
                 raise Unanswered(str(error)) from None
-            self._outbox.send(name.kind, name.member, name.sequence, to.started, body, written)
+            self._outbox.send(name.kind, name.member, name.sequence, to.started, body, written, key)
 
         await asyncio.to_thread(write)
+
+    def _reply_key(self, member: Member) -> bytes:
+        """Return the key that signs the messages to an island, which is empty if the island has no token."""
+        key = self._access.key_of(member.island)
+        return reply_key(key) if key else b""
 
     async def _note(self, sender: Sender) -> None:
         """Send a note with the status that responses do not carry, if it changed or as a keepalive."""
@@ -542,11 +553,12 @@ class SpoolReader:
         self._sequence = max(self._sequence + 1, int(time.time() * 1000))
         sequence = self._sequence
         member = sender.member
+        key = self._reply_key(member)
         others = self._senders.keys() - {member}  # an incarnation that is still served keeps its note
         is_own = lambda n: n.member.island == member.island and n.member not in others
 
         def write() -> None:
-            self._outbox.send(NOTE, member, sequence, sender.started, note)
+            self._outbox.send(NOTE, member, sequence, sender.started, note, key=key)
             self._outbox.remove(lambda n: n.kind == NOTE and is_own(n) and n.sequence != sequence)
 
         await asyncio.to_thread(write)

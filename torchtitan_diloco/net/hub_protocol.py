@@ -73,6 +73,17 @@ class Problem(Release, frozen=True, kw_only=True):
     def of(cls, error: RequestError) -> "Problem":
         return cls(error.protocol, error.version, kind=error.kind, error=str(error), defaults=error.defaults)
 
+    def without_proof(self) -> "Problem | None":
+        """Return what counts of a refusal whose author has not proven that it holds the token, or None.
+
+        A hub of another token or release has no such proof. Any other refusal could change the island's run.
+        """
+        if self.protocol != PROTOCOL:
+            return Problem(self.protocol, self.version, kind="other_release", error=self.error)
+        if self.kind == "forbidden":
+            return Problem(self.protocol, self.version, kind=self.kind, error=self.error)
+        return None
+
     def as_error(self) -> RequestError:
         return RequestError(
             self.kind, str(self.error), defaults=self.defaults, protocol=self.protocol, version=self.version

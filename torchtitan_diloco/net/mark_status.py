@@ -1,7 +1,7 @@
 """The state of a run as its Lighthouse's marks show it: each site, the holders of the model, the end and the amendments.
 
 The start rule and `status` both use it, and so do the commands that must learn of a rollback without a hub. Marks are given
-oldest first, as ``net.marks.parse`` returns them.
+oldest first, as ``net.marks.marks_of_run`` returns them.
 """
 
 import logging
@@ -16,6 +16,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.net.marks import Mark, marks_of_run, replica_ids
 from torchtitan_diloco.net.reachability import moved_address, needs_lighthouse
+from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.observe.summary.island_log import LEASE_S
 from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.observe.views.tables import Column, count
@@ -320,10 +321,10 @@ def ask_lighthouse(config: RunConfig, island: int, folder: Path, checkpoints: Pa
     try:
         address = moved_address(config) or config.lighthouse.address
         replicas = replica_ids(address, TIMEOUT_S) if address else []
+        marks = marks_of_run(replicas, config.job.name, RunKey.of(config.transport)) if replicas else []
     except (Resumable, UserError) as error:
         logger.info("a rollback at another site would go unnoticed: %s", error)
         return
-    marks = marks_of_run(replicas, config.job.name)
     began = (origin_of(state) or UNKNOWN_ORIGIN).began
     held = standing(generation_of(state), tokens_of(state))
     store_news(folder, with_news(read_news(folder), marks, island, began, held))

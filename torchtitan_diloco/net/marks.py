@@ -2,43 +2,40 @@
 
 A Lighthouse stores no data, but its status page lists every replica id that has sent a heartbeat, with its age. A *mark* is
 one heartbeat under an id that spells it. It counts as a silent replica for one heartbeat timeout, which can delay a quorum,
-so marks are rare. A *progress mark* holds a single number, such as gossip's round, instead of a ``Mark``.
+so marks are rare. A *progress mark* holds only gossip's turn.
+
+Anybody can send a heartbeat, or repeat one. So each mark is signed with the run's token, and marks are ordered by the time
+that they state.
 
 The `lighthouse` command uses this module, so it does not import torch.
 """
 
 import base64
 import hashlib
-import logging
 import re
-import time
-from collections.abc import Iterable
-from contextlib import suppress
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterable, Iterator
+from typing import Any, Literal, NamedTuple
 
 import httpx
 import msgspec
+from msgspec.structs import replace
 
-from torchtitan_diloco.errors import Resumable, os_reason
+from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.net.http.client import direct_client
+from torchtitan_diloco.net.signatures import is_signed, public_key, sign
+from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.outer.budget import Budgets
 from torchtitan_diloco.outer.history.lineage import Takeover, is_replaced
 from torchtitan_diloco.outer.history.rollback import Rollback, unpack
-from torchtitan_diloco.store.folder import RunPaths
-from torchtitan_diloco.util.files import write_whole
-
-logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 30.0
 MARK_EVERY_S = 300.0
 RESET_PROGRESS = "restart the Lighthouse"
-KEEP_EVERY_S = 2.0
-BYTES_PER_S = 100_000
-"""The most of the status page that is read on average. The page only grows, by about 90 kB a day for each island."""
+TICK_S = 0.001
+"""The least time between two marks that must keep their order."""
 
-_MARK = re.compile(r"mark_([0-9a-f]{16})_([\w=-]+)")
-_AGE = re.compile(rb": seen ([\d.]+)")
+Kind = Literal["mark", "progress"]
+_SPELLED = re.compile(r"((mark|progress)_([0-9a-f]{16})_([\w=-]+))(?::([\w=-]+))?", re.ASCII)
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
@@ -56,11 +53,11 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
         amendments: The requests that its history has adopted, by id.
         tokens: The merged tokens of its history.
         has_left: Whether its job has stopped training.
-        sent: The epoch time of the mark.
+        sent: The epoch time of the mark. It exceeds that of all marks that its island has read, whatever the clocks say.
         takeovers: In the mark of an end, those of the final history.
         budgets: The token budgets that its history has adopted, whether a file or `amend` has set them.
         is_ending: Whether its history has spent the token budget, so that no other can pass it any more.
-        tag: The ``RunKey.tag`` of its token; "" up to release 0.9.0.
+        tag: The public key of the token that has signed it.
         has_no_data: Whether its loader has ended, so that it trains no more.
         rollbacks: The ``Rollback.brief`` of those that it has followed or heard of. They outlast the island's model.
         fallback: If it waits with a discarded model, the committed tokens of its longest snapshot that survives.
@@ -106,43 +103,78 @@ def name_digest(run_id: str) -> str:
     return hashlib.sha256(run_id.encode()).hexdigest()[:16]
 
 
-def spell(name: str, marks: Iterable[Mark]) -> str:
-    """Return the replica id for some marks, oldest first. ``name`` is the result of ``name_digest``."""
-    return f"mark_{name}_{base64.urlsafe_b64encode(msgspec.json.encode(list(marks))).decode()}"
+class Spelled(NamedTuple):
+    """A mark, with the digest of its run's name and the text that spells it."""
+
+    name: str
+    mark: Mark
+    text: str
+    is_signed: bool
 
 
-def parse(text: str) -> dict[str, list[Mark]]:
-    """Return the ``current`` marks that ``text`` spells, oldest first, by the digest of the run's name."""
-    found: dict[str, list[Mark]] = {}
-    for name, spelled in _MARK.findall(text):
-        with suppress(ValueError, msgspec.DecodeError):  # anybody can send a heartbeat
-            marks = msgspec.json.decode(base64.urlsafe_b64decode(spelled), type=list[Mark])
-            found.setdefault(name, []).extend(marks)
-    return {name: _current_by_token(marks) for name, marks in found.items()}
+def spell(name: str, mark: Mark, key: RunKey, kind: Kind = "mark") -> str:
+    """Return the replica id for a mark. ``name`` is the result of ``name_digest``. Ids may be joined with colons."""
+    content = msgspec.json.encode([replace(mark, tag=public_key(key))])
+    text = f"{kind}_{name}_{base64.urlsafe_b64encode(content).decode()}"
+    return f"{text}:{sign(key, text)}"
 
 
-def _current_by_token(marks: list[Mark]) -> list[Mark]:
-    """Apply ``current`` so that the marks of one token never displace those of another."""
-    tags = {mark.tag for mark in marks}
-    kept = {id(each) for tag in tags for each in current([mark for mark in marks if mark.tag == tag])}
-    return [mark for mark in marks if id(mark) in kept]
+def spelled_in(text: str, kind: Kind = "mark") -> Iterator[Spelled]:
+    """Yield whatever looks like a mark in ``text``, unless its signature is wrong. Unsigned ones prove nothing."""
+    for found in _SPELLED.finditer(text):
+        signed_text, found_kind, name, content, signature = found.groups()
+        try:
+            marks = msgspec.json.decode(base64.urlsafe_b64decode(content), type=list[Mark])
+        except (ValueError, RecursionError):  # anybody can send a heartbeat
+            continue
+        if found_kind != kind:
+            continue
+        if not signature:
+            yield from (Spelled(name, mark, found[0], is_signed=False) for mark in marks)
+        elif len(marks) == 1 and is_signed(marks[0].tag, signed_text, signature):
+            yield Spelled(name, marks[0], found[0], is_signed=True)
 
 
-def of_token(marks: list[Mark], tag: str, began: int = 0) -> list[Mark]:
-    """Leave out the marks of a colleague's run of the same name.
+def signed_in(text: str, kind: Kind = "mark") -> list[Spelled]:
+    """Return the signed marks in ``text`` that are ``current``, oldest first.
 
-    A run that has changed its token keeps its earlier marks, which name its origin. ``began`` is that origin, if known.
+    The marks of one run and token never displace those of another.
     """
-    origins = {began, *(mark.began for mark in marks if mark.tag in ("", tag))} - {0}
-    return current([mark for mark in marks if mark.tag in ("", tag) or mark.began in origins])
+    signed = sorted(
+        (each for each in spelled_in(text, kind) if each.is_signed), key=lambda each: each.mark.sent
+    )
+    groups: dict[tuple[str, str], list[Mark]] = {}
+    for each in signed:
+        groups.setdefault((each.name, each.mark.tag), []).append(each.mark)
+    kept = {id(mark) for marks in groups.values() for mark in current(marks)}
+    return [each for each in signed if id(each.mark) in kept]
 
 
-def marks_of_run(replicas: Iterable[str], run_id: str) -> list[Mark]:
-    """Return one run's marks among a Lighthouse's replica ids, for a machine that need not have the run's token."""
-    marks = parse(" ".join(replicas)).get(name_digest(run_id), [])
+def marks_of_run(replicas: Iterable[str], run_id: str, key: RunKey, kind: Kind = "mark") -> list[Mark]:
+    """Return the marks that holders of a run's token have left among a Lighthouse's replica ids, oldest first."""
+    wanted = name_digest(run_id), public_key(key)
+    return [each.mark for each in signed_in(" ".join(replicas), kind) if (each.name, each.mark.tag) == wanted]
+
+
+def unproven_marks(replicas: Iterable[str], run_id: str, key: RunKey) -> list[Mark]:
+    """Return the other marks of a run's name: those of other tokens, and unsigned ones. They must not change the run."""
+    name = name_digest(run_id)
+    own = public_key(key)
+    text = " ".join(replicas)
+    others = [each for each in signed_in(text) if each.mark.tag != own]
+    unsigned = [each for each in spelled_in(text) if not each.is_signed]
+    return [each.mark for each in others + unsigned if each.name == name]
+
+
+def marks_to_show(replicas: Iterable[str], run_id: str, key: RunKey | None) -> list[Mark]:
+    """Return a run's marks for a machine that need not have its token. They must not change the run."""
+    replicas = list(replicas)
+    if key and (own := marks_of_run(replicas, run_id, key)):
+        return own
+    marks = [each.mark for each in signed_in(" ".join(replicas)) if each.name == name_digest(run_id)]
     # An island with another token is refused before it gets a model.
     holders = [mark for mark in marks if not mark.is_empty]
-    return of_token(marks, holders[-1].tag) if holders else current(marks)
+    return [mark for mark in marks if mark.tag == holders[-1].tag] if holders else current(marks)
 
 
 def current(marks: list[Mark]) -> list[Mark]:
@@ -178,98 +210,15 @@ def replica_ages(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, float]
     return {replica: float(age) for replica, age in ages}
 
 
-def progress_mark(run_id: str, island: int, progress: int) -> str:
-    return f"{_progress_prefix(run_id)}_{island}_{progress}"
+def progress_mark(run_id: str, island: int, progress: int, sent: float, key: RunKey) -> str:
+    return spell(name_digest(run_id), Mark(island, standing=progress, sent=sent), key, "progress")
 
 
-def read_progress(address: str, run_id: str) -> dict[int, int]:
-    """Return the latest progress of each island that has left a mark. Raises Resumable."""
-    return progress_in(replica_ids(address), run_id)
+def read_progress(address: str, run_id: str, key: RunKey) -> dict[int, int]:
+    """Return the latest progress of each island that has left a mark. Raises Resumable.
 
-
-def progress_in(replicas: Iterable[str], run_id: str) -> dict[int, int]:
-    """Return each island's latest number. It need not be the highest, because an island can go back to a checkpoint."""
-    marks = re.findall(rf"{_progress_prefix(run_id)}_(\d+)_(\d+)", " ".join(replicas))
-    return {int(island): int(number) for island, number in marks}
-
-
-def _progress_prefix(run_id: str) -> str:
-    return f"progress_{name_digest(run_id)}"
-
-
-class MarkKeeper:
-    """Keeps a Lighthouse's marks in a file, so that its restart forgets neither where a model is nor that a run has ended.
-
-    The file is in the run's ``folder``, and has one replica id a line. A disk error never stops the Lighthouse.
+    It need not be the highest, because an island can go back to a checkpoint.
     """
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._path = RunPaths(folder).lighthouse_marks
-        self._kept: list[str] = []
-        self._is_written = True
-        self._has_warned = False
-
-    def load(self) -> list[str]:
-        """Return the replica ids that a restarted Lighthouse must be sent."""
-        try:
-            self._kept = _compact(self._path.read_text(errors="replace"))
-        except FileNotFoundError:
-            pass  # no mark has been kept yet
-        except OSError as error:
-            logger.warning("cannot read %s: %s", self._path, os_reason(error))
-        return self._kept
-
-    def keep(self, replicas: Iterable[str]) -> None:
-        """Add the marks among some replica ids, which come oldest first, to those of the earlier calls."""
-        marks = _compact(" ".join([*self._kept, *replicas]))
-        if marks == self._kept and self._is_written:
-            return
-        self._kept = marks
-        self._is_written = False
-        try:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            write_whole(self._path, [f"{line}\n".encode() for line in marks])
-        except OSError as error:
-            if not self._has_warned:
-                why = os_reason(error)
-                logger.warning("cannot write %s (%s), so a restart will forget the run", self._path, why)
-            self._has_warned = True
-        else:
-            self._is_written = True
-
-
-class NewReplicas:
-    """Reads the latest heartbeats at a Lighthouse of this machine, at a cost per hour that the run's age does not raise.
-
-    TorchFT lists every id that it has ever seen. So only the recent ones are decoded, and a long page is read less often.
-
-    Attributes:
-        pause_s: The time to wait before the next `read`.
-    """
-
-    def __init__(self, address: str) -> None:
-        self.pause_s = KEEP_EVERY_S
-        self._url = f"{address}/status"
-        self._read_at = -float("inf")
-
-    def read(self) -> list[str]:
-        """Return the ids that have sent a heartbeat since the last call, oldest first. Some may repeat."""
-        began = time.monotonic()
-        try:
-            with direct_client(timeout=TIMEOUT_S) as client:
-                page = client.get(self._url).raise_for_status().content
-        except httpx.HTTPError:
-            return []  # the next call covers this one's time too
-        oldest_s = time.monotonic() - self._read_at
-        self._read_at = began
-        self.pause_s = max(KEEP_EVERY_S, len(page) / BYTES_PER_S)
-        recent = [found for found in _AGE.finditer(page) if float(found[1]) <= oldest_s]
-        recent.sort(key=lambda found: -float(found[1]))
-        ends = (found.start() for found in recent)
-        return [page[page.rfind(b" ", 0, end) + 1 : end].decode(errors="replace") for end in ends]
-
-
-def _compact(text: str) -> list[str]:
-    """Return one replica id for each run, because every id counts as a silent replica after a restart."""
-    return [spell(name, marks) for name, marks in parse(text).items()]
+    return {
+        mark.island: mark.standing for mark in marks_of_run(replica_ids(address), run_id, key, "progress")
+    }

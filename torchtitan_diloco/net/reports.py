@@ -229,7 +229,7 @@ class RemoteRun:
         if response.status_code in (401, 403, 429):
             remedy = f"give a file with the {self.role} token"
             if not self._token.is_named:
-                remedy += ", or " + how_to_copy("the server's machine")
+                remedy += ", or " + how_to_copy("the server's machine", setting="--token-file")
             raise UserError(f"--token-file: {self._url} denied access; {remedy}")
         is_challenge = response.url.path.endswith(client.PROOF_ROUTE)
         if is_challenge and response.status_code == httpx.codes.NOT_FOUND and EPOCH in response.headers:

@@ -8,8 +8,8 @@ A folder that is deleted meanwhile, by a site or by the mirror, is made again.
 
 A message is a manifest, ``KIND.ISLAND.INCARNATION.SEQUENCE.SHA256.json``, and the parts that it names: files of raw bytes,
 ``.bin``, that are there before it. No file is ever changed, and no two have the same name. Files that begin with a dot, or
-end in rclone's ``.partial``, are incomplete. If an island has a token, it authenticates its manifests, so that no site can
-impersonate another.
+end in rclone's ``.partial``, are incomplete. Each manifest proves the island's token, so that nobody else can speak for
+the island, or for the hub.
 """
 
 import contextlib
@@ -140,12 +140,15 @@ class Outbox:
 
     def send(
         self, kind: str, member: Member, sequence: int, started: float, body: Mapping[str, Any],
-        parts: Mapping[str, dict[str, Any]] | None = None,
+        parts: Mapping[str, dict[str, Any]] | None = None, key: bytes = b"",
     ) -> str:  # fmt: skip
-        """Complete the message by writing its manifest, and return the file name. Raises OSError."""
+        """Complete the message by writing its manifest, and return the file name. Raises OSError.
+
+        ``key`` signs this message instead of the outbox's key.
+        """
         content = {"format": FORMAT, "started": started, "body": body, "parts": dict(parts or {})}
-        if self.key:
-            content[PROOF] = proof_of(self.key, signed_data(self._folder, kind, member, sequence, content))
+        if key := key or self.key:
+            content[PROOF] = proof_of(key, signed_data(self._folder, kind, member, sequence, content))
         data = json.dumps(content).encode()
         name = str(Name(kind, member, sequence, hashlib.sha256(data).hexdigest(), "json"))
         self._write(name, memoryview(data))
@@ -333,6 +336,11 @@ class Inbox:
 def signed_data(folder: Path, kind: str, member: Member, sequence: int, content: Mapping[str, Any]) -> bytes:
     """Return the data that a proof covers: the manifest's content, its name and the run."""
     return json.dumps([folder.name, kind, member.island, member.incarnation, sequence, content]).encode()
+
+
+def reply_key(key: bytes) -> bytes:
+    """Return the key of the hub's messages to an island, so that no copy of the island's own can pass for one."""
+    return bytes.fromhex(proof_of(key, b"reply"))
 
 
 def is_incomplete(name: str) -> bool:

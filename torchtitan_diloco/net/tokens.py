@@ -12,12 +12,13 @@ import os
 import re
 import secrets
 import shlex
-import tomllib
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
+
+import tomli
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Finding, UserError, WrongToken, os_reason
@@ -156,13 +157,16 @@ def _write_new(path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def how_to_copy(source: str, token_file: str = "") -> str:
-    """Say how this machine gets the token that ``source`` has. ``token_file`` is the file that the run names, if any."""
-    target = shlex.quote(os.path.abspath(token_file or token_path()))
-    theirs = (
-        f"RUN_FOLDER/{Path(token_file).name}" if token_file else f".config/torchtitan-diloco/{FULL_TOKEN}"
-    )
-    return f"copy the token from {source} with `scp -p HOST:{theirs} {target}` ({ACCESS_GUIDE})"
+def how_to_copy(source: str, token_file: str = "", setting: str = "transport.token_file") -> str:
+    """Say how this machine gets the token that ``source`` has. ``token_file`` is the file that ``setting`` names, if any.
+
+    The copy never replaces the account's token, which this machine's other runs use.
+    """
+    if token_file:
+        command = f"scp -p HOST:RUN_FOLDER/{Path(token_file).name} {shlex.quote(os.path.abspath(token_file))}"
+        return f"copy the token from {source} with `{command}` ({ACCESS_GUIDE})"
+    command = f"scp -p HOST:.config/torchtitan-diloco/{FULL_TOKEN} NEW_FILE"
+    return f"copy the token from {source} with `{command}` and give that file as {setting} ({ACCESS_GUIDE})"
 
 
 def read_tokens(path: str) -> dict[str, bytes]:
@@ -173,8 +177,8 @@ def read_tokens(path: str) -> dict[str, bytes]:
 def read_token_table(path: str) -> dict[str, str]:
     """Like ``read_tokens``, with the tokens themselves."""
     try:
-        entries = tomllib.loads(read_private(path, "hub.tokens"))
-    except tomllib.TOMLDecodeError as error:
+        entries = tomli.loads(read_private(path, "hub.tokens"))
+    except tomli.TOMLDecodeError as error:
         where = re.search(r"at (line \d+)|at end", str(error))
         raise UserError(
             f"hub.tokens: {path} is not valid TOML ({where[0] if where else 'malformed'}); write lines such as "
@@ -288,6 +292,14 @@ class RunKey:
             raise
         except UserError as error:
             raise WrongToken(f"{error}, or {how_to_copy(_PEER, path)}") from None
+
+    @classmethod
+    def if_present(cls, transport: TransportConfig) -> Self | None:
+        """Like ``of``, for a machine that need not have a token. It makes none."""
+        if transport.token_file or os.path.exists(token_path()):
+            with suppress(WrongToken):
+                return cls.of(transport)
+        return None
 
     def proof(self, purpose: str, *subject: str | int) -> str:
         """Return a proof that is of no use for any other purpose or subject."""

@@ -18,6 +18,7 @@ from greenlet import getcurrent
 
 from harness.clock import Condition, ProcessClock
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.connection import PauseDetector
 from torchtitan_diloco.net import marks
@@ -248,7 +249,7 @@ class GlooNetwork:
     def _start_lighthouse(self):
         self.outages -= 1
         if self.keeper and not self.outages:
-            self.lighthouse.heartbeats |= dict.fromkeys(self.keeper.load(), self.clock.now)
+            self.lighthouse.heartbeats |= dict.fromkeys(self.keeper.load(RunConfig()), self.clock.now)
 
     def cut(self, routes):
         """Return the function that mends the routes."""

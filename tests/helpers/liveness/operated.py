@@ -24,8 +24,8 @@ from torchtitan_diloco.errors import Unanswered, UserError
 from torchtitan_diloco.exchange.gloo.marker import Marker
 from torchtitan_diloco.exchange.gloo.start_rule import Action
 from torchtitan_diloco.exchange.gloo.starter import Starter
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import ask_lighthouse
-from torchtitan_diloco.net.marks import MarkKeeper
 from torchtitan_diloco.observe.milestone_command import following
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import find_alerts

@@ -72,7 +72,8 @@ PATHS = [("diloco", "hub"), ("diloco", "spool"), ("gossip", "hub")]
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("method, kind", PATHS)
+# Without a token, such an island signs nothing in a spool, so the hub refuses it like any stranger.
+@pytest.mark.parametrize("method, kind", [path for path in PATHS if "spool" not in path])
 def test_an_island_of_0_9_is_told_to_upgrade_and_keeps_its_chain(method, kind, sites, package_of):
     """Its supervisor requeues a job whose state is "resume", also without a checkpoint."""
     hub = sites.hub(REPO, method)

@@ -10,8 +10,10 @@ from msgspec.structs import replace
 
 from harness.event_logs import EventLog
 from harness.ports import free_port
+from tests.helpers.marks import signed
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.net.marks import Mark, MarkKeeper, name_digest, spell
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
+from torchtitan_diloco.net.marks import Mark, name_digest
 from torchtitan_diloco.store.events import Trace
 
 RUN = """
@@ -35,7 +37,7 @@ def command(tmp_path, monkeypatch, capsys):
 
     def command(words, *marks, code=0):
         if marks:
-            MarkKeeper(Path("outputs/run")).keep([spell(name_digest("run"), marks)])
+            MarkKeeper(Path("outputs/run")).keep([signed(*marks)])
         assert dispatch(words.split()) == code
         return " ".join("".join(capsys.readouterr()).split())
 
@@ -141,7 +143,7 @@ def test_a_lasting_view_follows_the_marks_of_the_other_sites(command, monkeypatc
     ends = [Mark(1, 6, standing=200, ended=3.0, sent=time.time(), tokens=9000)]
 
     def finish(_):
-        MarkKeeper(Path("outputs/run")).keep([spell(name_digest("run"), [ends.pop()])])
+        MarkKeeper(Path("outputs/run")).keep([signed(ends.pop())])
 
     monkeypatch.setattr("torchtitan_diloco.cli.status.sleep", finish)
     monkeypatch.setattr("torchtitan_diloco.cli.lighthouse_status.POLL_S", 0.0)

@@ -8,37 +8,45 @@ from datetime import timedelta
 
 import pytest
 
+from tests.helpers.marks import NAME, believed, signed
 from tests.helpers.timeouts import HANG_S, port_of, until
-from torchtitan_diloco.net.marks import Mark, MarkKeeper, name_digest, parse, replica_ids, spell
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
+from torchtitan_diloco.net.marks import Mark, replica_ids
 from torchtitan_diloco.store.folder import RunPaths
-
-NAME = name_digest("run")
 
 
 def test_each_island_keeps_its_latest_mark_of_each_kind():
     first, second = (Mark(0, 5, standing=tokens, since=1.0) for tokens in (10, 20))
     end, waiting = Mark(0, 5, standing=30, ended=2.0), Mark(0, 5, standing=20)
-    page = " ".join(spell(NAME, [mark]) for mark in (first, end, second, waiting))
-    assert parse(page) == {NAME: [end, second, waiting]}
+    assert believed(*map(signed, (first, end, second, waiting))) == [end, second, waiting]
+
+
+def test_a_repeated_heartbeat_does_not_make_an_old_mark_the_latest():
+    empty = Mark(0, sent=1.0)
+    first, second = (Mark(0, 5, standing=tokens, since=1.0, sent=tokens) for tokens in (10, 20))
+    assert believed(*map(signed, (second, first, empty))) == [empty, second]
 
 
 @pytest.mark.parametrize("began", [5, 0], ids=["with an identity", "without"])
 def test_a_repeated_run_replaces_the_marks_of_the_earlier_one(began):
     earlier, later = Mark(1, began, standing=30, ended=2.0), Mark(0, began=9, replaces=5, since=9.0)
-    assert parse(spell(NAME, [earlier, later])) == {NAME: [later]}
+    assert believed(signed(earlier, later)) == [later]
 
 
-@pytest.mark.parametrize("junk", ["", "A", "e30=", "W1tdXQ==", "W1siYSJdXQ==", "____"])
+@pytest.mark.parametrize(
+    "junk", ["", "A", "e30=", "W1tdXQ==", "W1siYSJdXQ==", "____", "W1sxXV0=:A", "W1sxXV0=:AAAA"]
+)
 def test_an_id_that_only_looks_like_a_mark_is_left_out(junk):
-    assert parse(f"mark_{NAME}_{junk} {spell(NAME, [Mark(3)])}") == {NAME: [Mark(3)]}
+    assert believed(f"mark_{NAME}_{junk}", signed(Mark(3))) == [Mark(3)]
 
 
 def test_a_folder_that_cannot_be_written_only_warns(tmp_path, caplog):
     (tmp_path / "file").touch()
     keeper = MarkKeeper(tmp_path / "file/run")
-    assert keeper.load() == []
+    assert keeper.load(RunConfig()) == []
     for _ in range(2):
-        keeper.keep([spell(NAME, [Mark(0)])])
+        keeper.keep([signed(Mark(0))])
     assert caplog.text.count("a restart will forget the run") == 1
 
 
@@ -62,8 +70,8 @@ def test_the_command_restores_the_marks_after_a_crash(tmp_path):
     timeout = timedelta(seconds=HANG_S)
     with lighthouse(tmp_path) as address:
         for mark in marks:
-            client_class(address, connect_timeout=timeout).heartbeat(spell(NAME, [mark]), timeout=timeout)
+            client_class(address, connect_timeout=timeout).heartbeat(signed(mark), timeout=timeout)
             kept = tmp_path / "outputs/run" / RunPaths.lighthouse_marks
-            until(lambda: kept.exists() and mark in parse(kept.read_text())[NAME], "the file")  # noqa: B023
+            until(lambda: kept.exists() and mark in believed(kept.read_text()), "the file")  # noqa: B023
     with lighthouse(tmp_path) as address:
-        assert parse(" ".join(replica_ids(address))) == {NAME: marks}
+        assert believed(*replica_ids(address)) == marks

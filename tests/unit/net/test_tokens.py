@@ -10,6 +10,7 @@ import pytest
 
 from tests.helpers import replicas
 from tests.helpers.access import KEY
+from tests.helpers.marks import believed, signed
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import WrongToken
@@ -21,7 +22,7 @@ from torchtitan_diloco.net import tokens
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, HubAuth, server_proof
 from torchtitan_diloco.net.inbox import Status
-from torchtitan_diloco.net.marks import Mark, marks_of_run, name_digest, of_token, parse, spell
+from torchtitan_diloco.net.marks import Mark, marks_to_show
 from torchtitan_diloco.net.tcp_store import serve_store
 from torchtitan_diloco.net.tokens import OWNER, RunKey, TokenFile, account_digests, create_token, read_token
 from torchtitan_diloco.outer.quorum import Member
@@ -174,16 +175,9 @@ def test_no_gloo_group_forms_with_a_member_that_has_another_token():
 
 
 def test_a_colleagues_marks_neither_count_nor_displace_those_of_the_run():
-    mine = Mark(1, began=5, standing=100, tag=KEY.tag)
-    theirs = Mark(1, tag=OTHER.tag)
-    replicas = [spell(name_digest("run"), [mine, theirs])]
-    assert marks_of_run(replicas, "run") == [mine]
-    repeated = Mark(0, began=9, replaces=8, standing=7, tag=OTHER.tag)
-    (marks,) = parse(spell(name_digest("run"), [mine, theirs, repeated])).values()
-    assert of_token(marks, KEY.tag) == [mine]
-
-
-def test_a_run_keeps_its_marks_from_before_it_had_this_token():
-    marks = [Mark(0, began=5, standing=100), Mark(1, began=5, standing=200, tag=OTHER.tag)]
-    assert of_token(marks, KEY.tag) == marks
-    assert of_token(marks[1:], KEY.tag, began=5) == marks[1:]
+    mine = Mark(1, began=5, standing=100)
+    replicas = [signed(mine), signed(Mark(1), key=OTHER)]
+    assert [mark.standing for mark in marks_to_show(replicas, "run", None)] == [100]
+    replicas.append(signed(Mark(0, began=9, replaces=8, standing=7), key=OTHER))
+    assert believed(*replicas) == [mine]
+    assert [mark.standing for mark in marks_to_show(replicas, "run", KEY)] == [100]

@@ -1,11 +1,11 @@
 """Write an island's marks at the Lighthouse, and read those of its run. ``net.marks`` explains what they are."""
 
+import logging
 import os
 import secrets
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,13 +26,13 @@ from torchtitan_diloco.net.mark_status import (
 )
 from torchtitan_diloco.net.marks import (
     MARK_EVERY_S,
+    TICK_S,
     Mark,
+    marks_of_run,
     name_digest,
-    of_token,
-    parse,
-    progress_in,
     replica_ids,
     spell,
+    unproven_marks,
 )
 from torchtitan_diloco.observe.chain_record import is_chain_stopped
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
@@ -48,10 +48,11 @@ from torchtitan_diloco.outer.history.rollback import Rollback, united, unpack
 from torchtitan_diloco.outer.history.stages import latest_stages
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.store.folder import IslandPaths
-from torchtitan_diloco.store.migrations.records import marks_from_numbers
 from torchtitan_diloco.store.rollbacks import News, read_news, store_news
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.util.runtime import time
+
+logger = logging.getLogger(__name__)
 
 _HOST = "host "
 """Begins a place that names a machine instead of a cluster."""
@@ -67,7 +68,7 @@ class Marker:
         origin, is_new, length: Those of the latest state that ``hold`` was given.
         is_ending: Whether ``mark_ending`` has succeeded.
         knows_own_model, knows_other_model: Whether the last ``read`` has shown a model of this name under the island's
-            token, and under another.
+            token, and under another or none.
         news: What ``read`` has shown in this job or an earlier one.
     """
 
@@ -100,6 +101,7 @@ class Marker:
         self._marked = Mark(hello.island)
         self._restarts = 0  # ``Membership.restarts`` at that mark
         self._next_mark = 0.0
+        self._latest_sent = 0.0  # among the marks that it has read or sent
 
     def hold(self, state: OuterState) -> None:
         """Follow the state that the island continues from."""
@@ -120,9 +122,9 @@ class Marker:
         """Return what the island would add to a standing in half of the rest of its job."""
         return self._fragments * self._hello.tokens_ahead() // 2
 
-    def read(self, generation: int) -> list[Mark]:
+    def read(self) -> list[Mark]:
         """Return the marks of all runs of this name and token, oldest first, and store their ``news``. Raises Resumable."""
-        marks = self._fetch(generation)
+        marks = self._fetch()
         if self.is_new:  # the run that an earlier job has heard of may have been repeated since
             self._store(News())
         elif not self._has_joined:  # a member learns from its peers
@@ -139,28 +141,26 @@ class Marker:
         self.news = news
         store_news(self._hello.folder, news)
 
-    def _fetch(self, generation: int) -> list[Mark]:
+    def _fetch(self) -> list[Mark]:
         replicas = replica_ids(self._membership.address)
-        named_alike = parse(" ".join(replicas)).get(self._name, [])
-        tag = self._membership.key.tag
-        marks = of_token(named_alike, tag, self.origin.began if self.origin else 0)
+        key = self._membership.key
+        marks = marks_of_run(replicas, self._hello.run_id, key)
+        unproven = unproven_marks(replicas, self._hello.run_id, key)
         self.knows_own_model = any(not mark.is_empty for mark in marks)
-        self.knows_other_model = any(not mark.is_empty for mark in named_alike if mark.tag not in ("", tag))
-        has_identity = self.origin is not None and self.origin.began
-        if has_identity or any(mark.replaces for mark in marks):
-            return marks
-        # A mark that is a single number does not name its run, so only a run without an identity believes it.
-        migrated = marks_from_numbers(
-            partial(progress_in, replicas), self._hello.run_id, generation, time.time()
-        )
-        earlier = [Mark(**each) for each in migrated]
-        marked = {mark.island for mark in marks}
-        return [m for m in earlier if m.island not in marked and not (m.ended and self.origin)] + marks
+        knew_other_model = self.knows_other_model
+        self.knows_other_model = any(not mark.is_empty for mark in unproven)
+        if self.knows_other_model and not knew_other_model:
+            logger.warning(
+                "ignoring marks at the Lighthouse that are not signed with this island's token; if the Lighthouse has "
+                "been running since before an upgrade, restart it with this release"
+            )
+        self._latest_sent = max([self._latest_sent, *(mark.sent for mark in marks)])
+        return marks
 
     def of_own_run(self) -> list[Mark]:
         """Return the marks of the island's run, or none if they cannot be read."""
         with suppress(Resumable):
-            return marks_of_origin(self.read(self._generation), self.origin.began if self.origin else 0)
+            return marks_of_origin(self.read(), self.origin.began if self.origin else 0)
         return []
 
     @property
@@ -179,7 +179,7 @@ class Marker:
     def shows_repetition(self) -> bool:
         """Return whether the island's run has been started again under its name."""
         with suppress(Resumable):  # marks that cannot be read show nothing
-            replaces = max((mark.replaces for mark in self.read(self._generation)), default=0)
+            replaces = max((mark.replaces for mark in self.read()), default=0)
             return is_replaced((self.origin or EARLIEST_ORIGIN).began, self._generation, replaces)
         return False
 
@@ -286,8 +286,9 @@ class Marker:
 
     def _send(self, mark: Mark) -> bool:
         restarts = self._membership.restarts
-        stamped = replace(mark, sent=round(time.time()), tag=self._membership.key.tag)
-        has_arrived = self._membership.mark(spell(self._name, [stamped]))
+        self._latest_sent = max(time.time(), self._latest_sent + TICK_S)
+        stamped = replace(mark, sent=self._latest_sent)
+        has_arrived = self._membership.mark(spell(self._name, stamped, self._membership.key))
         if has_arrived:
             self._marked = mark
             self._restarts = restarts

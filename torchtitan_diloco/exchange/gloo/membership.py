@@ -474,7 +474,8 @@ class Membership:
 
     def _mark(self, client: "LighthouseClient") -> None:
         me = self._me
-        client.heartbeat(progress_mark(me.run_id, me.island, me.slot), timeout=timedelta(seconds=CONNECT_S))
+        mark = progress_mark(me.run_id, me.island, me.slot, time.time(), self.key)
+        client.heartbeat(mark, timeout=timedelta(seconds=CONNECT_S))
         self._marked = me.slot
         self._next_mark = time.monotonic() + MARK_EVERY_S
 

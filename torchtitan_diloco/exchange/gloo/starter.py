@@ -160,7 +160,7 @@ class Starter:
         if self._view == _view_of(peers) and time.monotonic() < self._read_at + READ_EVERY_S:
             return
         try:
-            marks = self._marker.read(state.generation)
+            marks = self._marker.read()
         except Resumable as error:
             if self._membership.lost_since is not None:
                 self._answered_at = time.monotonic()

@@ -18,7 +18,7 @@ from starlette.routing import Route
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import HubRefusal, UserError, WrongToken, drop_tracebacks
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET
-from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, require_no_other_token
+from torchtitan_diloco.exchange.gloo.membership import GONE, Membership, Peer, require_no_other_token
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox, take
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
@@ -217,6 +217,9 @@ class DirectMailbox(HttpMailbox):
     def statuses(self) -> dict[int, Status]:
         return self._inbox.statuses()
 
+    def listed(self) -> set[int]:
+        return {peer.island for peer in self._members.peers if peer.phase not in GONE} - {self.status.island}
+
     def raise_if_other_release(self) -> None:
         if others := self._members.other_releases:
             raise others[0].mismatch(self.status.island)
@@ -231,7 +234,9 @@ class DirectMailbox(HttpMailbox):
         self._members.marks_progress = True
 
     def last_turns(self) -> dict[int, int]:
-        return read_progress(self._members.address, self._run_id)
+        # An island marks at most every five minutes until it leaves, so its quorum request is more recent.
+        present = {peer.island: peer.slot for peer in self._members.peers if peer.slot}
+        return read_progress(self._members.address, self._run_id, self._members.key) | present
 
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
         return take(self._inbox, Address(peer, self.status.member, turn, topic), wait_s)

@@ -14,6 +14,7 @@ from torchtitan_diloco.errors import Unanswered, drop_tracebacks
 from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S, Chunks, Unreachable
 from torchtitan_diloco.net.errors import Kind, RequestError
 from torchtitan_diloco.net.http.client import (
+    CHALLENGE,
     CHECKSUM,
     EPOCH,
     FILLED,
@@ -277,6 +278,12 @@ class HubLink:
                 raise Unreachable(f"{url} has refused the previous token; trying the new one")
         # Not the exception itself: in a local variable it would form a reference cycle that holds the chunk.
         refusal = None if response.is_success else self._parse_error(url + path, response)
+        # The response to a refused challenge stands in for that to the request, and may be from any program.
+        if refusal is not None and CHALLENGE in response.request.headers:
+            refusal = refusal.without_proof()
+            if refusal is None:
+                self._leave(at, client)
+                raise Unreachable(f"{url} returned {response.status_code} and is not a hub")
         if refusal is not None and (refusal.kind == "refused" or _may_be_another_server(refusal)):
             self._leave(at, client)
             # The response may be from another run's hub, whose incarnation numbers are not comparable.

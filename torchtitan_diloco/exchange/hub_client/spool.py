@@ -10,7 +10,7 @@ A tensor is one file, however many gateways hold it. Rank 0 streams it between t
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import dropwhile
 from pathlib import Path
 from typing import Any
@@ -49,8 +49,9 @@ from torchtitan_diloco.net.spool_files import (
     folders,
     read_into,
     read_piece,
+    reply_key,
 )
-from torchtitan_diloco.net.tokens import TokenFile
+from torchtitan_diloco.net.tokens import TokenFile, is_same_proof, proof_of
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_bytes
 from torchtitan_diloco.outer.slots import Pace
@@ -115,7 +116,7 @@ class SpoolLink:
             raise UserError(f"incarnation {member.incarnation!r} cannot be part of a file's name")
         try:
             self._outbox = Outbox(up, key)
-            self._inbox = Inbox(down, refused, lambda name: name.member.island == member.island)
+            self._inbox = Inbox(down, refused, lambda name: name.member.island == member.island, self._proves)
             self._outbox.sweep(lambda name: name.member.island == member.island)
             earlier = self._outbox.names(lambda name: name.member.island == member.island)
         except OSError as error:
@@ -565,7 +566,11 @@ class SpoolLink:
         """Hand the hub's new messages to their requests. The caller holds the lock."""
         if time.monotonic() - self._looked_at < LOOK_S:
             return
-        for message in self._inbox.scan():
+        for found in self._inbox.scan():
+            message = found if found.proven else as_refusal(found)
+            if message is None:
+                self._discard(found)
+                continue
             name = message.name
             self.heard = time.monotonic()
             if name.member != self._member:
@@ -588,6 +593,25 @@ class SpoolLink:
         if self._inbox.refused and self._looked_at - self._noted_at >= self._notes_s:
             self._note()
 
+    def _proves(self, island: int, data: bytes, proof: str) -> bool:
+        """Return whether the author of a message holds this island's token, which may have just been replaced."""
+        is_right = lambda: is_same_proof(proof, proof_of(reply_key(self._outbox.key), data))
+        if not self._outbox.key or is_right():
+            return True
+        self._reload_key()
+        return is_right()
+
+    def _discard(self, message: Message) -> None:
+        """Ask again for what a message without a proof would answer. Either side may have a new token since."""
+        name = message.name
+        request = self._requests.get(name.kind)
+        if request is not None and (name.member, name.sequence) == (self._member, request.sequence):
+            if request.answer is not None:
+                return  # the hub would delete the true answer along with this message
+            request.lost = True
+        if name.kind != NOTE:
+            self._done(message)
+
     def _take_note(self, note: HubNote) -> None:
         read = set(note.read)
         # The mirror copies an intact original again by itself. Only a damaged one must be rewritten.
@@ -604,6 +628,17 @@ class SpoolLink:
         self._awaited_until = time.monotonic() + AWAITED_S
         if note.stranger and note.noted > self._joined_as:
             self._stranger = note.stranger
+
+
+def as_refusal(message: Message) -> Message | None:
+    """Reduce a message without a proof to ``Problem.without_proof``, or return None if nothing of it counts."""
+    if message.name.kind == NOTE:
+        return None
+    try:
+        problem = Problem.from_json(message.body.get("refusal") or {}).without_proof()
+    except ValueError:
+        return None
+    return problem and replace(message, body={"refusal": problem.to_json()}, parts={})
 
 
 def is_same_join(sent: Mapping[str, Any], body: Mapping[str, Any]) -> bool:

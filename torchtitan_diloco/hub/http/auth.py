@@ -106,11 +106,15 @@ class Access:
 
     def proves(self, island: int, data: bytes, proof: str) -> bool:
         """Verify that a spool message's sender knows the island's token, which is never written to the spool."""
-        # Up to 0.9.0, a run that names no tokens has left unsigned messages. The folder's permissions vouch for those.
-        if self._tokens is None or (self.has_account_token and not proof):
+        if self._tokens is None:
             return True
-        key = self._tokens.get(island_name(island)) or self._tokens.get(OWNER)
+        key = self.key_of(island)
         return key is not None and is_same_proof(proof, proof_of(key, data))
+
+    def key_of(self, island: int) -> bytes | None:
+        """Return the digest of an island's token, or None if it has none."""
+        tokens = self._tokens or account_digests()
+        return tokens.get(island_name(island)) or tokens.get(OWNER)
 
     def _count(self, source: str) -> None:
         """Count a wrong token. Raises Busy above the limit."""

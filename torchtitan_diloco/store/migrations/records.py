@@ -1,13 +1,11 @@
-"""Derive today's fields from what runs before 1.0 recorded: events, reports, slot records and Lighthouse marks.
+"""Derive today's fields from what earlier releases recorded: events, reports, slot records and Lighthouse marks.
 
-Events, reports and slot records had some facts only in their sentences.
+Before 1.0, events, reports and slot records had some facts only in their sentences.
 """
 
 import re
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
-
-from torchtitan_diloco.outer.history.rollback import standing
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Protocol
 
 _ABSENT_PUBLISHER = re.compile(r"island (\d+), which runs milestones\.command, was not in the run")
 
@@ -39,26 +37,21 @@ def absent_publisher(alerts: Iterable[str]) -> int | None:
     return next((int(found[1]) for found in map(_ABSENT_PUBLISHER.match, alerts) if found), None)
 
 
-def marks_from_numbers(
-    numbers: Callable[[str], dict[int, int]], run_id: str, generation: int, now: float
-) -> list[dict[str, Any]]:
-    """Return the fields of today's marks, from those that islands before 0.8.0 left at a Lighthouse.
+class _UnsignedMark(Protocol):
+    @property
+    def tag(self) -> str: ...
+    @property
+    def began(self) -> int: ...
 
-    A Lighthouse holds marks for as long as it runs. The old ones have no times or tokens, so slots stand in for the
-    tokens.
 
-    Args:
-        numbers: Returns each island's latest number under a name. That of the run holds the progress.
+def unsigned_marks_of_token[M: _UnsignedMark](marks: Sequence[M], tags: Collection[str]) -> list[M]:
+    """Select the marks that islands of release 1.0.0 believed, if their token has one of the ``tags``.
+
+    Marks had no tag up to 0.9.0. A run that had changed its token kept the earlier marks that name its origin.
     """
-    marks: list[dict[str, Any]] = [
-        {"island": island, "standing": progress} for island, progress in numbers(run_id).items()
-    ]
-    most = (
-        standing(generation + 1, 0) - 1
-    )  # so that no history of this generation takes precedence over the end
-    for island, length in numbers(f"{run_id}/end/{generation}").items():
-        marks.append({"island": island, "standing": most, "length": length, "ended": now})
-    return marks
+    own = {"", *tags}
+    origins = {mark.began for mark in marks if mark.tag in own} - {0}
+    return [mark for mark in marks if mark.tag in own or mark.began in origins]
 
 
 def migrate_slot_record(stored: Mapping[str, Any]) -> Mapping[str, Any]:

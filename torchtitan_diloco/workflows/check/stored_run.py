@@ -65,8 +65,10 @@ from torchtitan_diloco.island.resume_rules import (
 )
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_commands import fetch_terms
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import requests_at
-from torchtitan_diloco.net.marks import MarkKeeper, marks_of_run
+from torchtitan_diloco.net.marks import marks_of_run
+from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.budget import AgreedBudget
@@ -406,9 +408,13 @@ def staged_sources(config: RunConfig) -> Added:
 
 def _marked_requests(config: RunConfig) -> Requests:
     """Return the amendments that the Lighthouse has stored on this machine, without budgets, which a file may raise."""
-    marks = marks_of_run(MarkKeeper(run_folder(config)).load(), config.job.name)
+    key = RunKey.if_present(config.transport)
+    marks = marks_of_run(MarkKeeper(run_folder(config)).stored(key), config.job.name, key) if key else []
     requests = requests_at(marks, max((mark.generation for mark in marks), default=0))
-    return {name: {key: each[key] for key in each.keys() - {TOKENS}} for name, each in requests.items()}
+    return {
+        name: {setting: each[setting] for setting in each.keys() - {TOKENS}}
+        for name, each in requests.items()
+    }
 
 
 def _corpora(config: RunConfig) -> Identities:
