@@ -595,11 +595,14 @@ class SpoolLink:
 
     def _proves(self, island: int, data: bytes, proof: str) -> bool:
         """Return whether the author of a message holds this island's token, which may have just been replaced."""
-        is_right = lambda: is_same_proof(proof, proof_of(reply_key(self._outbox.key), data))
-        if not self._outbox.key or is_right():
+        if not self._outbox.key:
             return True
-        self._reload_key()
-        return is_right()
+        if not self._is_hubs_proof(data, proof):
+            self._reload_key()
+        return self._is_hubs_proof(data, proof)
+
+    def _is_hubs_proof(self, data: bytes, proof: str) -> bool:
+        return is_same_proof(proof, proof_of(reply_key(self._outbox.key), data))
 
     def _discard(self, message: Message) -> None:
         """Ask again for what a message without a proof would answer. Either side may have a new token since."""
@@ -638,7 +641,7 @@ def as_refusal(message: Message) -> Message | None:
         problem = Problem.from_json(message.body.get("refusal") or {}).without_proof()
     except ValueError:
         return None
-    return problem and replace(message, body={"refusal": problem.to_json()}, parts={})
+    return None if problem is None else replace(message, body={"refusal": problem.to_json()}, parts={})
 
 
 def is_same_join(sent: Mapping[str, Any], body: Mapping[str, Any]) -> bool:
