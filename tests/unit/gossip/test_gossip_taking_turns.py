@@ -1,5 +1,6 @@
 """With semi_sync.found = "any", sites whose jobs do not overlap never train two models."""
 
+import threading
 import uuid
 from contextlib import ExitStack
 from dataclasses import replace
@@ -9,12 +10,16 @@ import pytest
 
 from tests.helpers.gossip import H, Island, config_of, run_all
 from tests.helpers.lighthouse_process import LighthouseProcess
+from tests.helpers.timeouts import HANG_S
 from tests.unit.compat.scenario import hub
 from tests.unit.gossip.test_gossip_life_cycle import agree, restore, until
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.gossip.remote import open_mailbox
+from torchtitan_diloco.exchange.gossip.remote import DirectMailbox, open_mailbox
+from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.inbox import Inbox, Status
+from torchtitan_diloco.semi_sync.methods.gossip import gateway
+from torchtitan_diloco.util.runtime import in_background
 
 STEPS = 4 * H
 
@@ -88,6 +93,25 @@ def test_progress_is_known_before_an_island_leaves(sites):
     island.hooks[H + 1] = partial(until, lambda: island.method.gateway.mailbox.last_turns().get(0))
     island.run()
     assert island.method.complete()
+
+
+@pytest.mark.slow
+def test_a_real_lighthouse_lets_one_of_two_islands_finish_that_have_lost_each_other(tmp_path, monkeypatch):
+    def unreachable(*_, **__):
+        raise Unreachable("cut")
+
+    monkeypatch.setattr(gateway, "LINGER_S", 0.0)
+    barrier = threading.Barrier(2, lambda: monkeypatch.setattr(DirectMailbox, "_request", unreachable))
+    with LighthouseProcess(tmp_path) as lighthouse:
+        timing = LighthouseConfig(address=lighthouse.address, heartbeat_timeout_s=5)
+        connect = partial(open_mailbox, IslandConfig(), timing, TransportConfig())
+        first, second = (Island(number, config_of(2), connect, STEPS) for number in (0, 1))
+        first.hooks[STEPS] = second.hooks[STEPS] = barrier.wait
+        running = in_background(second.run)
+        first.run()
+        with pytest.raises(Resumable, match=r"islands \[0\] have finished the run without this one"):
+            running.result(HANG_S)
+    assert first.method.complete() and not second.method.complete()
 
 
 def test_the_relay_remembers_an_island_that_fell_silent():

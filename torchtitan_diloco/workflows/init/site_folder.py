@@ -227,9 +227,8 @@ def _finished(run: Resolved, island: int, transport: dict[str, str], setup: list
         if table["id"] == island:
             for key in transport:
                 table.get("transport", {}).pop(key, None)
-            for key in (
-                table.get("slurm", {}).keys() & COMMAND_KEYS
-            ):  # the shared lines are for the other sites
+            # The shared lines that this table replaces are for the other sites.
+            for key in table.get("slurm", {}).keys() & COMMAND_KEYS:
                 document.get("slurm", {}).pop(key, None)
         elif "slurm" in table:  # lines such as slurm.setup can hold that site's secrets
             table["slurm"] = {key: value for key, value in table["slurm"].items() if key in JOB_SIZE}
