@@ -100,13 +100,18 @@ def test_a_real_lighthouse_lets_one_of_two_islands_finish_that_have_lost_each_ot
     def unreachable(*_, **__):
         raise Unreachable("cut")
 
+    def lose_peer(island):
+        barrier.wait()
+        until(lambda: not island.method.gateway.mailbox.peers())
+
     monkeypatch.setattr(gateway, "LINGER_S", 0.0)
     barrier = threading.Barrier(2, lambda: monkeypatch.setattr(DirectMailbox, "_request", unreachable))
     with LighthouseProcess(tmp_path) as lighthouse:
         timing = LighthouseConfig(address=lighthouse.address, heartbeat_timeout_s=5)
         connect = partial(open_mailbox, IslandConfig(), timing, TransportConfig())
         first, second = (Island(number, config_of(2), connect, STEPS) for number in (0, 1))
-        first.hooks[STEPS] = second.hooks[STEPS] = barrier.wait
+        for island in (first, second):
+            island.hooks[STEPS] = partial(lose_peer, island)
         running = in_background(second.run)
         first.run()
         with pytest.raises(Resumable, match=r"islands \[0\] have finished the run without this one"):
