@@ -94,7 +94,7 @@ class OuterLoop(SemiSync):
         loop.rewarm.before_step()
         if loop.session:
             loop.session.before_step(loop.own_interval(loop.next_slot))
-        loop.data.before_step(self.outer)
+        loop.data.before_step(self.outer, step)
         with loop.busy_with("step"):
             return super().inner_step(step, train)
 

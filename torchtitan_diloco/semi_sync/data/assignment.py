@@ -310,8 +310,8 @@ class DataAssignment:
         assert self._feed is not None
         return ranges(outer.positions, self._feed.positions())
 
-    def before_step(self, outer: OuterState | None) -> None:
-        """Prepare the samples of an inner step. Collective."""
+    def before_step(self, outer: OuterState | None, step: int) -> None:
+        """Prepare the samples of the island's inner step of this number, from 1. Collective."""
 
     def stepped(self, outer: OuterState | None) -> None:
         """Record the samples of an inner step, so that the record survives a crash."""

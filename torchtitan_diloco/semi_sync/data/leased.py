@@ -394,7 +394,7 @@ class LeasedData(DataAssignment):
     def _read(self, outer: OuterState) -> dict[str, tuple[int, int]]:
         return self._holder.uncommitted(outer.leases, self._walk.positions())
 
-    def before_step(self, outer: OuterState | None) -> None:
+    def before_step(self, outer: OuterState | None, step: int) -> None:
         """Keep a rare source's first samples out of the grants that a pending header has asked for."""
         if unread := self._unread():  # the same on all ranks
             self._apply(outer, self._holder.moved_claims(outer, self._spans(), unread) if outer else None)
