@@ -86,6 +86,8 @@ from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model import outputs
 from torchtitan_diloco.titan.model.identity import architecture
 from torchtitan_diloco.titan.model.loss import last_stage_loss
+from torchtitan_diloco.titan.model.outputs_in_trainer import complete_outputs
+from torchtitan_diloco.titan.own_code.checks import write_check
 from torchtitan_diloco.titan.own_code.classes import overridden
 from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
@@ -237,6 +239,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         interval = setup.sync_every or setup.config.sync_every
         uses_graphs = not self.config.training.disable_cuda_graphs
         self._learning = LearningCheck(replica, self.group, interval, uses_graphs)
+        self._writes = write_check(self, replica, self.group)
 
     def _watch_walltime(self, folder: Path) -> Walltime:
         """Have the island drain early enough to judge its loss and save before the job ends."""
@@ -313,6 +316,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         # Frozen parameters are never exchanged, so the join checks that all islands have loaded the same ones.
         if self._exchanged.omitted:
             self.config.agreement[FROZEN] = checksum_of_frozen(self._exchanged)
+        complete_outputs(self, self.group)
         asked, is_loaded = getattr(self.checkpointer, "asked_step", (-1, False))
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every
@@ -468,6 +472,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if self._skipper:
             tolerance = self._skipper.tolerating_logged_loss(step, self.metrics_processor.should_log(step))
         self._learning.before_step(step)
+        if self._writes:
+            self._writes.before_step()
         try:
             with tolerance:
                 super().train_step(data_iterator)
@@ -476,6 +482,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
             raise
         self.train_timeout.warmed_up = True
         self._learning.after_step(step, self._skipper.is_skipping if self._skipper else False)
+        if self._writes:
+            self._writes.after_step(has_waited=self._learning.is_inspecting)
         if self._skipper:
             self._skipper.end_step()
             if self.metrics_processor.should_log(step):  # logging has waited for the device

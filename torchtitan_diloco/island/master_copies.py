@@ -39,6 +39,9 @@ class MasterCopies:
         optimizers: The object from which the places are reached.
         parameters: The parameters that the places number.
         places: The result of `find_masters`, for these optimizers or for others of the same config.
+
+    Attributes:
+        writes: The number of writes so far, also of parameters without a copy.
     """
 
     def __init__(
@@ -47,6 +50,7 @@ class MasterCopies:
         parameters: Sequence[torch.Tensor] = (),
         places: Mapping[Place, int] | None = None,
     ) -> None:
+        self.writes = 0
         self._optimizers = optimizers
         self._parameters = parameters
         self._places: dict[torch.Tensor, list[Place]] = {}
@@ -61,6 +65,7 @@ class MasterCopies:
 
         A master value that still rounds to the parameter's stays. It holds updates too small for the parameter's dtype.
         """
+        self.writes += 1
         for place in self._places.get(parameter, ()):
             found = self._look_up(place)
             if not isinstance(found, torch.Tensor):  # no step has created it yet
@@ -77,11 +82,13 @@ class MasterCopies:
     def left_alone(self) -> Iterator[None]:
         """Ignore the writes within the context, which must restore the parameters."""
         places = self._places
+        writes = self.writes
         self._places = {}
         try:
             yield
         finally:
             self._places = places
+            self.writes = writes
 
     def _look_up(self, place: Place) -> Any:
         node = self._optimizers

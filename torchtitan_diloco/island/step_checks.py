@@ -60,6 +60,11 @@ class LearningCheck:
         self._before: list[torch.Tensor] | None = None  # the checksums before an inspected step
         self._must_move = False
 
+    @property
+    def is_inspecting(self) -> bool:
+        """Whether the current step is inspected. Equal on all ranks."""
+        return self._before is not None
+
     def after_backward(self, step: int) -> None:
         """Raise NotLearning if the optimizer would find no gradient on this rank."""
         if self._parameters and all(parameter.grad is None for parameter in self._parameters):

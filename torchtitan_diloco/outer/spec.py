@@ -6,7 +6,7 @@
 from collections import Counter
 from collections.abc import Collection, Mapping
 from statistics import median
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 from torchtitan_diloco.outer.buffers import AVERAGED_BUFFERS
 from torchtitan_diloco.outer.samples import assignment
@@ -84,6 +84,8 @@ class ModelOutputs(TypedDict):
     """Each token's cross-entropy, in nats."""
     noise: float
     """The `loss_distance` between two passes of this island, with another precision and other random numbers."""
+    code: NotRequired[str]
+    """Of a model that runs only in the trainer, a digest of its source code. It counts if an island has no losses."""
 
 
 def loss_distance(one: list[float], other: list[float]) -> float:
@@ -104,6 +106,8 @@ def are_comparable(one: ModelOutputs | None, other: ModelOutputs | None) -> bool
 
 def is_other_function(one: ModelOutputs | None, other: ModelOutputs | None) -> bool:
     """Return whether two islands' outputs differ by more than rounding explains. Unknown outputs are no difference."""
+    if one and other and not (one["losses"] and other["losses"]):
+        return "code" in one and "code" in other and one["code"] != other["code"]
     if not (one and other and are_comparable(one, other)):
         return False
     return loss_distance(one["losses"], other["losses"]) > loss_tolerance(one, other)
@@ -163,9 +167,17 @@ def _describe_other_facts(mine: CorpusFacts, theirs: CorpusFacts, there: str) ->
 
 
 def _describe_other_function(mine: ModelOutputs, theirs: ModelOutputs, there: str) -> str:
+    remedy = (
+        "install the same version of the code of job.base at all sites, see "
+        "docs/reference/own-code.md#islands-with-different-code"
+    )
+    if not are_comparable(mine, theirs):
+        return (
+            f"{MODEL_OUTPUTS}: the model's modules have other source code here than {there} (the islands cannot "
+            f"compare what it computes; {remedy})"
+        )
     difference = loss_distance(mine["losses"], theirs["losses"])
     return (
         f"{MODEL_OUTPUTS}: the model's code computes something else here than {there} (with the same weights, a token's "
-        f"loss differs by {difference:.3g}, and rounding explains {loss_tolerance(mine, theirs):.3g}; install the same "
-        "version of the code of job.base at all sites, see docs/reference/own-code.md#islands-with-different-code)"
+        f"loss differs by {difference:.3g}, and rounding explains {loss_tolerance(mine, theirs):.3g}; {remedy})"
     )

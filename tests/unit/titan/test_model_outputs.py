@@ -1,7 +1,8 @@
 """Islands compare what the user's model computes, whatever its source text and their own settings."""
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import count
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ from torchtitan.config.override import derive
 from torchtitan.models.common import Embedding
 from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 
-from tests.helpers import team_project
+from tests.helpers import islands, team_project, tiny
 from tests.helpers.team_project import PROJECT, island_config
 from torchtitan_diloco.outer.history.amendments import differences, differing_values
 from torchtitan_diloco.outer.spec import MODEL_OUTPUTS, describe_differences, identity_settings
@@ -21,6 +22,7 @@ from sums import config_registry as team
 
 pytestmark = pytest.mark.ci
 TWO = 'job.base = "team:config"\nsemi_sync = {method = "diloco", num_islands = 2}\ndata.loader_ranks = 1\n'
+ONE = 'job.base = "team:config"\nsemi_sync.num_islands = 1\ntransport.kind = "memory"\n'
 
 
 class Changed(Embedding):
@@ -107,10 +109,75 @@ def test_a_model_that_runs_only_in_bfloat16_is_compared_too(site):
     assert differences(site(), site(scaled(2)), ()) == [MODEL_OUTPUTS]
 
 
-def test_a_model_that_needs_the_trainer_is_not_refused(site, caplog):
-    alone = site(lambda _, hidden: hidden.redistribute())
-    assert "islands cannot compare what it computes" in caplog.text
-    assert not differences(alone, site(), ())
+class Scaled(Changed):
+    """Needs the ``factor`` that a hook of the trainer gives it."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Embedding.Config):
+        pass
+
+    def change(self, hidden):
+        return hidden * self.factor
+
+
+class OnlyTrained(Scaled):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Embedding.Config):
+        pass
+
+    def change(self, hidden):
+        assert self.training
+        return hidden
+
+
+class OnlyTrainedOtherwise(OnlyTrained):
+    @dataclass(kw_only=True, slots=True)
+    class Config(Embedding.Config):
+        pass
+
+    def change(self, hidden):
+        return 2 * super().change(hidden)
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    """Return a function that trains a model which needs its trainer. It gives the compared outputs, and the result."""
+    monkeypatch.chdir(tmp_path)
+    numbers = count()
+
+    def job(kind, factor=1.0, *flags):
+        def give_factor(optimizers, model_parts, parallel_dims):
+            model_parts[0].tok_embeddings.factor = factor
+
+        def config():
+            config = team.small()
+            config.model_spec = replace(config.model_spec, post_optimizer_build_fn=give_factor)
+            model = config.model_spec.model
+            model.tok_embeddings = derive(model.tok_embeddings, kind.Config)
+            return config
+
+        team_project.register(monkeypatch, config, ONE)
+        trainer = island_config(f"--job.name=run{next(numbers)}", "--training.steps=2", *flags)
+        with tiny.single_rank():
+            result = islands.run_to_the_end(trainer)
+        return {MODEL_OUTPUTS: trainer.agreement.get(MODEL_OUTPUTS)}, result
+
+    return job
+
+
+def test_a_model_that_needs_the_trainer_is_compared_there_and_trains_as_before(job, monkeypatch):
+    first, result = job(Scaled)
+    assert not differences(first, job(Scaled, 1.0, "--debug.seed=7", "--training.dtype=bfloat16")[0], ())
+    assert "computes something else" in describe_differences(differing_values(first, job(Scaled, 2.0)[0], ()))
+    monkeypatch.setattr("torchtitan_diloco.trainer.complete_outputs", lambda *_: None)
+    assert job(Scaled)[1] == result
+
+
+def test_a_model_that_cannot_score_the_tokens_at_all_is_compared_by_its_code(job):
+    first, _ = job(OnlyTrained)
+    assert not first[MODEL_OUTPUTS]["losses"] and not differences(first, job(OnlyTrained)[0], ())
+    values = differing_values(first, job(OnlyTrainedOtherwise)[0], ())
+    assert "other source code here than there" in describe_differences(values)
 
 
 def test_a_changed_setting_is_named_instead_of_the_outputs(site):

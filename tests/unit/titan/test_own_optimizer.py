@@ -1,6 +1,5 @@
 """A write of the parameters holds with the user's optimizer, or the island refuses that optimizer before it joins."""
 
-import logging
 import sys
 from functools import partial
 from pathlib import Path
@@ -118,8 +117,10 @@ def test_such_an_optimizer_may_train_without_syncs(train):
     assert len(train(keeping.InClosure, "--semi_sync.method=none")["logged"]) == 8
 
 
-def test_an_optimizer_that_cannot_be_tried_still_trains(train, caplog):
-    class BuiltOnce(keeping.Sign):
+def built_once(kind):
+    """Return a subclass of an optimizer that fails the trial."""
+
+    class BuiltOnce(kind):
         built = 0
 
         def __init__(self, params):
@@ -128,9 +129,26 @@ def test_an_optimizer_that_cannot_be_tried_still_trains(train, caplog):
                 raise RuntimeError("there can be only one")
             super().__init__(params)
 
-    with caplog.at_level(logging.WARNING):
-        assert len(train(BuiltOnce)["logged"]) == 8
-    assert "fails on a stand-in for the model (RuntimeError: there can be only one)" in caplog.text
+    return BuiltOnce
+
+
+LONG_SYNCS = ("--semi_sync.sync_every=8", "--training.steps=24", "--lr_scheduler.decay_ratio=0")
+SHORT_OUTER_STEP = (*LONG_SYNCS, "--semi_sync.outer.adaptive=false", "--semi_sync.outer.lr=0.3")
+REBASED = ("--semi_sync.fragments=2", "--semi_sync.overlap=1", "--semi_sync.apply=rebase")
+
+
+@pytest.mark.parametrize("flags", [(), pytest.param(REBASED, marks=pytest.mark.slow)])
+def test_an_optimizer_that_cannot_be_tried_trains_as_if_it_were_not_watched(train, monkeypatch, flags):
+    watched = train(built_once(keeping.Sign), *SHORT_OUTER_STEP, *flags)
+    monkeypatch.setattr("torchtitan_diloco.trainer.write_check", lambda *_: None)
+    assert watched == train(keeping.Sign, *SHORT_OUTER_STEP, *flags)
+
+
+@pytest.mark.parametrize("flags", [("--semi_sync.fragments=1", "--semi_sync.overlap=0"), REBASED])
+def test_an_optimizer_that_cannot_be_tried_is_refused_once_it_undoes_a_sync(train, flags):
+    with pytest.raises(UserError, match="a step of the optimizer BuiltOnce has undone a sync"):
+        train(built_once(keeping.InState), *SHORT_OUTER_STEP, *flags)
+    assert max(each["step"] for each in events(Path("BuiltOnce/run/island-0"), "inner")) <= 16
 
 
 class Alone:

@@ -72,9 +72,14 @@ class Pass(NamedTuple):
     losses: list[float]
 
 
+def is_compared(config: IslandTrainerConfig) -> bool:
+    """Return whether the island shares a run, and has code of the user's."""
+    return bool(config.base_notes) and not config.semi_sync.traits.standalone
+
+
 def outputs_as_settings(config: IslandTrainerConfig) -> dict[str, ModelOutputs]:
-    """Return the outputs as a setting that islands compare, if the island shares a run and has code of the user's."""
-    if not config.base_notes or config.semi_sync.traits.standalone:
+    """Return the outputs as a setting that islands compare. If that is missing, `outputs_in_trainer` supplies it."""
+    if not is_compared(config):
         return {}
     run = msgspec.convert(config.recorded_settings, RunConfig)
     outputs = measure(replace(run, base_calls=config.base_calls))
@@ -82,7 +87,7 @@ def outputs_as_settings(config: IslandTrainerConfig) -> dict[str, ModelOutputs]:
 
 
 def measure(run: RunConfig) -> ModelOutputs | None:
-    """Score the tokens in float32 and in bfloat16. Return None, with a warning, if the model runs in neither."""
+    """Score the tokens in float32 and in bfloat16. Return None if the model runs in neither."""
     passes = []
     problem = ""
     base = None
@@ -96,25 +101,24 @@ def measure(run: RunConfig) -> ModelOutputs | None:
             problem = f"{type(error).__name__}: {error}".splitlines()[0]
     if not passes:
         if os.environ.get("RANK", "0") == "0":
-            logger.warning(
-                "job.base: the model does not run apart from the trainer (%s), so islands cannot compare what it "
-                "computes; use the same version of its code at all sites",
-                problem,
-            )
+            logger.info("note: the model does not run apart from the trainer (%s)", problem)
         return None
     inputs, losses = passes[0]
-    noise = loss_distance(losses, passes[-1].losses)
-    if len(passes) == 1:
-        noise = ASSUMED_NOISE * float(torch.tensor(losses).std())
+    noise = loss_distance(losses, passes[1].losses) if len(passes) > 1 else assumed_noise(losses)
+    return rounded(inputs, losses, noise)
+
+
+def assumed_noise(losses: list[float]) -> float:
+    return ASSUMED_NOISE * float(torch.tensor(losses).std())
+
+
+def rounded(inputs: str, losses: list[float], noise: float) -> ModelOutputs:
     return ModelOutputs(inputs=inputs, losses=[round(loss, 4) for loss in losses], noise=round(noise, 5))
 
 
 @contextmanager
 def _scoring_device(seed: int) -> Iterator[torch.device]:
-    """Yield the rank's device for one pass of `score`, which has no side effects on training.
-
-    Each pass has its own ``seed``, so that whatever the model draws at random counts as noise.
-    """
+    """Yield the rank's device for one pass of `score`, which has no side effects on training."""
     device = torch.device(utils.device_type)
     if device.type != "cpu":
         device = torch.device(device.type, int(os.environ.get("LOCAL_RANK", "0")))
@@ -126,14 +130,19 @@ def _scoring_device(seed: int) -> Iterator[torch.device]:
             torch.no_grad(),
             _without_meshes(),
         ):
-            torch.default_generator.manual_seed(seed)
-            if device.type != "cpu":
-                utils.device_module.manual_seed(seed)
+            seed_pass(seed, device)
             yield device
     finally:
         if device.type != "cpu":
             gc.collect()
             utils.device_module.empty_cache()
+
+
+def seed_pass(seed: int, device: torch.device) -> None:
+    """Give a pass its own ``seed``, so that whatever the model draws at random counts as noise."""
+    torch.default_generator.manual_seed(seed)
+    if device.type != "cpu":
+        utils.device_module.manual_seed(seed)
 
 
 @contextmanager
@@ -155,29 +164,50 @@ def score(run: RunConfig, device: torch.device, base: Any = None) -> Pass:
     _, architecture, model = build_model(run, to_run=True, keeps_precision=True, base=base)
     _fill(model, device)
     model.eval()
-    length = min(LENGTH, run.training.seq_len)
-    ids = [_number(f"token {n}") % architecture.vocab_size for n in range(SEQUENCES * (length + 1))]
-    tokens = torch.tensor(ids, device=device).view(SEQUENCES, length + 1)
-    positions = torch.arange(length, device=device).repeat(SEQUENCES, 1)
-    logits = whole_logits(model, architecture, tokens[:, :-1].contiguous(), positions)
+    tokens = fixed_tokens(run.training.seq_len, architecture.vocab_size, device)
+    inputs = tokens[:, :-1].contiguous()
+    logits = whole_logits(model, architecture, inputs, _positions_of(inputs))
+    return Pass(inputs_digest(model, architecture, tokens), token_losses(logits, tokens))
+
+
+def fixed_tokens(seq_len: int, vocab_size: int, device: torch.device) -> torch.Tensor:
+    """Return the sequences to score, each with one more token as its last label."""
+    length = min(LENGTH, seq_len)
+    ids = [number_of(f"token {n}") % vocab_size for n in range(SEQUENCES * (length + 1))]
+    return torch.tensor(ids, device=device).view(SEQUENCES, length + 1)
+
+
+def _positions_of(tokens: torch.Tensor) -> torch.Tensor:
+    return torch.arange(tokens.shape[1], device=tokens.device).repeat(len(tokens), 1)
+
+
+def token_losses(logits: torch.Tensor, tokens: torch.Tensor) -> list[float]:
+    """Return the cross-entropy of each of the `fixed_tokens`. Raises FloatingPointError."""
     labels = tokens[:, 1:].flatten()
     losses = nn.functional.cross_entropy(logits.flatten(0, 1).float(), labels, reduction="none")
     if not losses.isfinite().all():
         raise FloatingPointError("its loss is not finite")
+    return losses.tolist()
+
+
+def inputs_digest(model: nn.Module, architecture: Any, tokens: torch.Tensor) -> str:
     shapes = sorted((name, list(tensor.shape)) for name, tensor in model_tensors([model]))
     # Float8 at one site is a choice of precision, but it moves the losses further than bfloat16.
-    described = [RECIPE, length, shapes, has_quantization(architecture)]
-    inputs = hashlib.sha256(json.dumps(described).encode()).hexdigest()[:16]
-    return Pass(inputs, losses.tolist())
+    described = [RECIPE, tokens.shape[1] - 1, shapes, has_quantization(architecture)]
+    return hashlib.sha256(json.dumps(described).encode()).hexdigest()[:16]
+
+
+def weight_pattern(device: torch.device) -> torch.Tensor:
+    """Return ``PERIOD`` values. No random number generator gives the same ones on all devices and in all versions."""
+    octets = bytearray(hashlib.shake_128(b"weights").digest(PERIOD))
+    return (torch.frombuffer(octets, dtype=torch.uint8).to(device) - 127.5) / 64  # exact in bfloat16
 
 
 def _fill(model: nn.Module, device: torch.device) -> None:
     """Move a model from the meta device to ``device``, with weights that depend only on their names and shapes."""
     pools = _share_memory(model, device)
     model.init_weights(buffer_device=None)  # type: ignore[operator]  # also ties weights and fills the RoPE cache
-    # No random number generator gives the same values on all devices and in all versions.
-    octets = bytearray(hashlib.shake_128(b"weights").digest(PERIOD))
-    pattern = (torch.frombuffer(octets, dtype=torch.uint8).to(device) - 127.5) / 64  # exact in bfloat16
+    pattern = weight_pattern(device)
     for (scale, _), pool in pools.items():
         scaled = pattern * scale
         for chunk in pool.split(PERIOD):
@@ -185,7 +215,7 @@ def _fill(model: nn.Module, device: torch.device) -> None:
     for name, tensor in model_tensors([model]):
         is_buffer = not isinstance(tensor, nn.Parameter)
         if is_buffer or tensor.ndim < 2:
-            indices = torch.arange(tensor.numel(), device=device) + _number(name) % PERIOD
+            indices = torch.arange(tensor.numel(), device=device) + number_of(name) % PERIOD
             values = pattern[indices % PERIOD].view(tensor.shape)
             tensor.copy_(1 + values / 16 if is_buffer else values)  # a running variance must be positive
 
@@ -196,8 +226,8 @@ def _share_memory(model: nn.Module, device: torch.device) -> dict[tuple[float, t
     for prefix, module in model.named_modules():
         for name, parameter in module.named_parameters(recurse=False):
             if parameter.ndim >= 2:
-                key = _scale(module, parameter), parameter.dtype
-                matrices[key].append((module, name, parameter, _number(f"{prefix}.{name}")))
+                key = scale_of(module, parameter), parameter.dtype
+                matrices[key].append((module, name, parameter, number_of(f"{prefix}.{name}")))
                 setattr(module, name, None)
     model.to_empty(device=device)
     pools = {}
@@ -211,14 +241,14 @@ def _share_memory(model: nn.Module, device: torch.device) -> dict[tuple[float, t
     return pools
 
 
-def _scale(module: nn.Module, matrix: torch.Tensor) -> float:
+def scale_of(module: nn.Module, matrix: torch.Tensor) -> float:
     """Return a power of two that keeps the activations near 1, so that every part of the model affects the loss."""
     if isinstance(module, nn.Embedding):
         return 1.0
     return 2.0 ** -math.ceil(math.log2(matrix.shape[-1]) / 2)
 
 
-def _number(text: str) -> int:
+def number_of(text: str) -> int:
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4])
 
 
@@ -231,21 +261,27 @@ def probe_logits(trainer: Trainer) -> torch.Tensor:
     with gzip.open(resolve("bundled:kjv"), "rt", encoding="utf-8") as file:
         ids = trainer.tokenizer.encode(file.read(PROBE_CHARACTERS), add_bos=True, add_eos=False)
     length = min(PROBE_POSITIONS, trainer.config.training.seq_len)
-    tokens = torch.tensor([ids[:length]], device=trainer.device)
-    batch = {"input": tokens, "positions": torch.arange(tokens.shape[1], device=trainer.device)[None]}
+    return trainer_logits(trainer, torch.tensor([ids[:length]], device=trainer.device))[0]
+
+
+def trainer_logits(trainer: Trainer, tokens: torch.Tensor) -> torch.Tensor:
+    """Return the logits of the trainer's model in evaluation mode. Call on all ranks, without autograd."""
+    batch = {"input": tokens, "positions": _positions_of(tokens)}
     (model,) = trainer.model_parts
     tokens_seen = trainer.ntokens_seen
     skips_head = getattr(model, "_skip_lm_head", False)
     model._skip_lm_head = False  # set by the chunked loss, which applies the head itself
     model.eval()
-    logits = forward_batch(trainer, model, batch)
-    model.train()
-    trainer.ntokens_seen = tokens_seen
-    model._skip_lm_head = skips_head
-    replica = Replica([model], [])
-    replica.forget_routing()
-    replica.reshard()
-    return _whole_vocabulary(trainer, logits)[0]
+    try:
+        logits = forward_batch(trainer, model, batch)
+    finally:
+        model.train()
+        trainer.ntokens_seen = tokens_seen
+        model._skip_lm_head = skips_head
+        replica = Replica([model], [])
+        replica.forget_routing()
+        replica.reshard()
+    return _whole_vocabulary(trainer, logits)
 
 
 def forward_batch(trainer: Trainer, model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:

@@ -29,7 +29,9 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.master_copies import MasterCopies
 from torchtitan_diloco.island.optimizer_trial import Outcome, try_write
 from torchtitan_diloco.island.parameters import local_part
+from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.island.tensors import model_parameters
+from torchtitan_diloco.island.write_check import WriteCheck
 from torchtitan_diloco.titan.api import DIMS, Trainer
 from torchtitan_diloco.titan.generate_catalog import inspected_base
 from torchtitan_diloco.titan.loaders.upstream import is_splittable
@@ -241,6 +243,24 @@ def checked_masters(trainer: Trainer, group: IslandGroup) -> MasterCopies:
     return MasterCopies(trainer.optimizers, parameters, outcome.masters)
 
 
+def write_check(trainer: Trainer, replica: Replica, group: IslandGroup) -> WriteCheck | None:
+    """Return a check of the first syncs, if code of the user's may keep weights. Call on all ranks."""
+    hook = getattr(trainer.config.model_spec, "post_optimizer_build_fn", None)
+    has_own_hook = hook is not None and not getattr(hook, "__module__", "").startswith("torchtitan")
+    is_own = has_own_hook or bool(own_classes(type(trainer))) or _has_own_optimizer(trainer.optimizers)
+    if not (trainer.config.semi_sync.traits.has_slots and group.any(is_own)):
+        return None
+    return WriteCheck(replica, group, partial(_undone_sync, trainer.optimizers))
+
+
+def _undone_sync(container: Any, parameter: torch.Tensor) -> str:
+    return (
+        f"job.base: a step of the optimizer {_optimizer_name(container, parameter)} has undone a sync, so it or your "
+        "trainer or hooks keep weights of their own; step from the parameters, or from master copies in an optimizer "
+        f'that runs on stand-ins for the model, or set semi_sync.method = "sync" ({_OPTIMIZER_DOCS})'
+    )
+
+
 def state_renewal(trainer: Trainer) -> Callable[[], None] | None:
     """Return a function that restores the state which the optimizers' constructors create, or None if they create none.
 
@@ -293,9 +313,9 @@ def _try_optimizer(trainer: Trainer, group: IslandGroup, *, moves_masters: bool)
             return outcome
     problem = next(filter(None, group.all_gather(problem)))
     if group.is_gateway:
-        logger.warning(
-            "job.base: the optimizer fails on a stand-in for the model (%s), so the island cannot tell whether it "
-            "keeps weights of its own, which would undo every sync (%s)",
+        logger.info(
+            "note: the optimizer fails on a stand-in for the model (%s), so the island moves no master copies, and "
+            "stops if a step undoes a sync (%s)",
             problem,
             _OPTIMIZER_DOCS,
         )
