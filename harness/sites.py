@@ -138,7 +138,7 @@ class Site:
         if hasattr(learner, "holds"):
             data = {"feed": learner, "ledger": Ledger(self.folder / f"island-{number}", number, clock.time)}
         if hasattr(learner, "loader"):
-            data["batches"] = batches = CountedBatches(number, is_strict=True)
+            data["batches"] = batches = CountedBatches(number)
             parts = Parts(loaders={0: learner.loader}, rows=learner.batch_size)
             batches.open(parts, self.checkpoint_step, has_state=self._saved is not None)
         if hasattr(learner, "compare"):

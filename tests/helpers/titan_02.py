@@ -61,7 +61,8 @@ def recorded(folder: Path, run: str) -> dict[str, Any]:
 def train(*, folder: str, run: str, overrides: list[str]) -> dict[str, Any]:
     """Train on the batch of the sixth step. Also a case of ``tests.helpers.forked_ranks``."""
     rows = np.array(recorded(Path(folder), run)["rows"])
-    config = trainer_config(load_config(Path(folder) / "run.toml", overrides))
+    flags = ['--checkpoint.exclude_from_loading=["dataloader"]', *overrides]
+    config = trainer_config(load_config(Path(folder) / "run.toml", flags))
     config.dataloader = tiny.SyntheticDataLoader.Config()
     # TorchTitan 0.2 attends across the documents of a row.
     positions = np.arange(rows.shape[1])

@@ -97,7 +97,7 @@ def build_setup(
         sync_every=config.island.own_sync_every,
         settings=config.agreement,
         feed=feed,
-        batches=None if feed else CountedBatches(config.island.id, is_strict=bool(config.base_notes)),
+        batches=None if feed else CountedBatches(config.island.id),
         ledger=Ledger(folder, config.island.id) if keeps_ledger else None,
         dump_sends=IslandPaths(folder).sends if config.dump_sends else None,
         make_lockstep=partial(open_lockstep, *network),

@@ -1,5 +1,6 @@
 """A loader that cannot seek continues after the batches that its run has merged, or stops."""
 
+from dataclasses import replace
 from itertools import count, islice
 
 import pytest
@@ -23,12 +24,12 @@ class Numbers:
             yield list(islice(self.numbers, self.rows))
 
 
-def job(ranks=1, rows=1, seq_len=8, is_strict=True, **options):
+def job(ranks=1, rows=1, seq_len=8, **options):
     """Return the batches of each rank of island 1."""
     every = []
     for rank in range(ranks):
         loaders = {part: Numbers(part, rows) for part in range(rank % PARTS, PARTS, ranks)}
-        batches = CountedBatches(1, is_strict=is_strict)
+        batches = CountedBatches(1)
         parts = Parts(loaders=loaders, count=PARTS, rank=rank, ranks=ranks, rows=rows, seq_len=seq_len)
         batches.open(parts, **options)
         every.append(batches)
@@ -106,6 +107,17 @@ def test_a_position_that_cannot_be_restored_stops_the_job_unless_it_may_restart(
     (purged,) = job()
     purged.follow(positions | allowed.positions())
     assert min(read([purged], 4)) == 6
+
+
+def test_a_site_without_its_checkpoint_takes_the_parts_of_a_job_with_other_ranks():
+    def divide(parts):
+        return Parts(loaders={n: count(n, parts) for n in range(parts)}, count=parts, divide=divide)
+
+    batches = CountedBatches(1)
+    batches.open(replace(divide(1), seq_len=8))
+    assert batches.follow(positions_after(12))
+    assert list(islice(batches, 4)) == [12, 13, 14, 15]
+    assert batches.positions() == positions_after(16)
 
 
 @pytest.mark.parametrize("options", [{"may_restart": True}, {"has_state": True}], ids=["restart", "upgrade"])

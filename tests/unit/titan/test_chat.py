@@ -27,10 +27,10 @@ PAIR = b'{"question": "Who?", "answer": "He."}'
 MESSAGES = [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "He."}]
 
 
-def answers(folder: Path, *settings: str) -> list[int]:
-    """Train on twelve numbered conversations, one per step, and return the numbers in the labels."""
+def answers(folder: Path, *settings: str, count: int = 12) -> list[int]:
+    """Train on numbered conversations, one per step, and return the numbers in the labels."""
     shutil.copy(REPO / "train_configs/chat.toml", folder / "config.toml")
-    rows = [json.dumps({"prompt": "How many?", "completion": f"{i} sons"}) for i in range(12)]
+    rows = [json.dumps({"prompt": "How many?", "completion": f"{i} sons"}) for i in range(count)]
     (folder / "chat.jsonl").write_text("\n".join(rows))
     common = (
         f"job.dump_folder={folder} training.dataset_path={folder}/chat.jsonl training.seq_len=32 training.steps=6 "
@@ -64,6 +64,19 @@ def test_an_island_gets_the_same_half_on_either_version_and_resumes_in_it(
     seen = answers(tmp_path, f"island.id={island}", "training.steps=16", "checkpoint.keep_latest_k=0")
     assert set(seen) == set(np.random.default_rng(42).permutation(12).reshape(2, 6)[island])
     assert answers(tmp_path, f"island.id={island}", "training.steps=16", "checkpoint.load_step=9") == seen[9:]
+
+
+@pytest.mark.ci
+def test_an_appended_conversation_stops_the_job_until_the_data_may_begin_again(tmp_path: Path) -> None:
+    one = "semi_sync.num_islands=1"
+    again = 'checkpoint.exclude_from_loading=["dataloader"]'
+    answers(tmp_path, one, "training.steps=3")
+    with pytest.raises(UserError, match=r"restore the size of training\.dataset.*exclude_from_loading"):
+        answers(tmp_path, one, count=13)
+    assert len(answers(tmp_path, one, again, count=13)) == 3
+    with pytest.raises(UserError, match=r"add checkpoint\.load_step = 6"):
+        answers(tmp_path, one, again, "training.steps=9", count=14)
+    assert len(answers(tmp_path, one, again, "training.steps=9", "checkpoint.load_step=6", count=14)) == 3
 
 
 def test_the_sft_base_trains_and_validates_on_a_local_file(tmp_path: Path) -> None:

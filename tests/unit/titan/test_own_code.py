@@ -29,7 +29,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.outer.samples.assignment import FIRST_SEQUENCE
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
-from torchtitan_diloco.titan.loaders.upstream import FoldedData
+from torchtitan_diloco.titan.loaders.upstream import FoldedData, first_digest
 from torchtitan_diloco.titan.own_code.checks import require_loader_parts
 
 sys.path.append(str(PROJECT))
@@ -495,6 +495,14 @@ def test_no_document_repeats_between_unequal_islands_or_after_a_change_of_ranks(
     before, saved = read(0, first, 5)
     numbers = [*before, *read(0, then, 7, saved)[0], *read(1, then, 9)[0]]
     assert len(set(numbers)) == len(numbers) == 5 * first + 16 * then
+
+
+def test_batches_of_any_format_show_whether_two_islands_read_the_same():
+    def batch(first):
+        return {"mask": torch.ones(4), "tokens": [torch.arange(first, first + 4)]}
+
+    assert first_digest(batch(0), 4) == first_digest(batch(0), 4) != first_digest(batch(1), 4)
+    assert not first_digest(None, 4)
 
 
 def test_an_added_island_is_refused_until_the_data_is_split_for_it():

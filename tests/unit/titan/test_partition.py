@@ -4,12 +4,15 @@ from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from tests.helpers import tiny
 from tests.helpers.text_data import SEQ_LEN, NumberTokenizer, documents_read, numbered, text_loader
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.samples.assignment import Series
+from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.titan.loaders.partition import Reader, partition
 from torchtitan_diloco.titan.loaders.upstream import PartitionState
 from torchtitan_diloco.util.versions import V04
@@ -81,15 +84,16 @@ def test_a_reader_resumes_at_its_position(files: int, workers: int, tmp_path: Pa
 
 @pytest.mark.parametrize("islands, expected", [(1, [8, 9]), (2, [0, 1])])
 def test_a_position_in_unsplit_data_is_kept_only_by_a_single_island(
-    islands: int, expected: list[int], caplog: pytest.LogCaptureFixture
+    islands: int, expected: list[int]
 ) -> None:
     reader = Reader(rank=0, ranks=1, islands=islands)
     with numbered(12):
         before, after = loader_of(None), loader_of(reader)
     read(before, 8)
-    PartitionState(after, reader).load_state_dict(before.state_dict())
+    state = PartitionState(after, reader)
+    state.load_state_dict(before.state_dict())
     assert read(after, 2) == expected
-    assert ("split differently (semi_sync.num_islands)" in caplog.text) == (islands > 1)
+    assert state.changes == ["semi_sync.num_islands"] * (islands > 1)
 
 
 def test_fewer_documents_than_readers_are_refused() -> None:
@@ -100,6 +104,22 @@ def test_fewer_documents_than_readers_are_refused() -> None:
 def test_the_trainer_reads_its_island_s_part_and_resumes_in_it(tmp_path: Path) -> None:
     assert train(tmp_path, 2, SECOND_OF_TWO) == [12, 13]
     assert train(tmp_path, 4, SECOND_OF_TWO) == [14, 15]
+
+
+def test_another_number_of_islands_stops_the_job(tmp_path: Path) -> None:
+    train(tmp_path, 2, SECOND_OF_TWO)
+    with pytest.raises(
+        UserError, match=r"split otherwise; restore semi_sync\.num_islands.*exclude_from_loading"
+    ):
+        train(tmp_path, 4, SECOND_OF_TWO | {"semi_sync.num_islands": 3})
+
+
+@pytest.mark.ci
+def test_a_job_without_a_checkpoint_continues_the_parts_of_one_with_more_ranks(tmp_path: Path) -> None:
+    merged = {Series(0, 0, f"1x2x{SEQ_LEN}x1").stream(part): 2 for part in range(2)}
+    follow = CountedBatches.follow
+    with mock.patch.object(CountedBatches, "follow", lambda batches, *_, **__: follow(batches, merged)):
+        assert train(tmp_path, 4, {"method": "diloco"}) == [2, 14, 3, 15]
 
 
 def test_an_island_s_own_dataset_is_not_split(tmp_path: Path) -> None:

@@ -74,7 +74,13 @@ def test_the_next_step_has_the_same_loss_and_update(tmp_path, run):
     require_same_step(tmp_path, run, train(tmp_path, run))
     (start,) = events(tmp_path / "outputs/trial/island-0", "branch")
     assert start["step"] == 5
-    assert "the data is read from its beginning" in start["warnings"][0]
+
+
+@pytest.mark.ci
+def test_the_lost_data_position_stops_the_job_unless_the_data_may_begin_again(tmp_path):
+    titan_02.write_run(tmp_path, "llama3-2")
+    with pytest.raises(UserError, match=r"cannot continue after the batches.*exclude_from_loading"):
+        train(tmp_path, "llama3-2", "--checkpoint.exclude_from_loading=[]")
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ batches of discarded steps are left out.
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any
 
@@ -39,6 +39,7 @@ class Parts:
         islands: The number of islands among which the data is split.
         rows: The sequences in a batch.
         workers: The loader's worker processes, which decide the order of its batches.
+        divide: Opens the data again in this many parts, if the island is free to choose their number.
     """
 
     loaders: Mapping[int, Iterable[Any]]
@@ -49,6 +50,7 @@ class Parts:
     rows: int = 1
     seq_len: int = 0
     workers: int = 0
+    divide: Callable[[int], "Parts"] | None = None
 
     @property
     def layout(self) -> str:
@@ -64,19 +66,16 @@ class CountedBatches:
     """The batches of one rank. Every rank counts all parts of the island, so the ranks agree without communication.
 
     Call ``open`` once the loader has its saved state, then ``restore`` with a checkpoint, and ``follow`` at each entry.
-
-    Args:
-        is_strict: Whether a position that cannot be restored is an error. Otherwise the loader begins again.
     """
 
-    def __init__(self, island: int, *, is_strict: bool) -> None:
-        self.is_strict = is_strict
+    def __init__(self, island: int) -> None:
         self.inherited: dict[str, int] = {}
         """In a branch, the positions that its run had for all islands."""
         self._series = Series(island, 0, UNCOUNTED)
         self._parts = Parts(loaders={})
-        self._may_restart = not is_strict
-        self._is_at_beginning = True
+        self._may_restart = False
+        self.is_at_beginning = True
+        """Whether the loaders have neither loaded a state nor yielded a batch."""
         self._drawn: list[int] = []  # sequences, by part
         self._targets: list[int] = []  # the same, for the run's positions
         self._iterators: dict[int, Iterator[Any]] = {}
@@ -94,8 +93,8 @@ class CountedBatches:
             may_restart: Whether the user has allowed them to begin again.
         """
         self._parts = parts
-        self._may_restart |= may_restart
-        self._is_at_beginning = not has_state
+        self._may_restart = may_restart
+        self.is_at_beginning = not has_state
         # A job that repeats this one after a crash gets the same number, and so finds its positions in the run.
         self._series = Series(self._series.island, step, UNCOUNTED if has_state else parts.layout)
         self._drawn = [0] * parts.count
@@ -112,7 +111,7 @@ class CountedBatches:
 
     def restore(self, state: Mapping[str, Any] | None) -> None:
         """Take the counts that were saved with the loaders' state. Checkpoints from before 1.0 have none."""
-        if not state or self._is_at_beginning:
+        if not state or self.is_at_beginning:
             return
         saved = Series(*state["series"])
         if saved.layout in (self._parts.layout, UNCOUNTED) and len(state["drawn"]) == self._parts.count:
@@ -135,11 +134,11 @@ class CountedBatches:
         """
         mine = self._series
         latest = latest_series(positions).get(mine.island)
-        if latest is None and has_uncounted_work and self._is_at_beginning:
+        if latest is None and has_uncounted_work and self.is_at_beginning:
             latest = Series(mine.island, 0, UNCOUNTED)
         if latest is None or latest.number < mine.number:
             return True
-        if self._is_at_beginning and latest.layout == mine.layout:
+        if self.is_at_beginning and (latest.layout == mine.layout or self._divide_like(latest)):
             self._series = latest
         if latest == self._series:
             self._targets = [positions.get(latest.stream(part), 0) for part in range(self._parts.count)]
@@ -151,12 +150,24 @@ class CountedBatches:
         self._series = mine._replace(number=latest.number + 1)
         return False
 
+    def _divide_like(self, series: Series) -> bool:
+        """Take the parts of a job that had another number of ranks, and has left no checkpoint. Return whether they fit."""
+        parts = self._parts
+        if parts.divide is None or series.layout == UNCOUNTED or self._turn:
+            return False
+        count = int(series.layout.split("x")[1])
+        if replace(parts, count=count).layout != series.layout:
+            return False
+        self._parts = replace(parts.divide(count), rows=parts.rows, seq_len=parts.seq_len)
+        self._drawn = [0] * count
+        return True
+
     def _why_lost(self, latest: Series) -> str:
         lost = (
             f"island {latest.island} cannot continue after the batches that the model has had from its loader"
         )
-        if latest.layout == UNCOUNTED or not self._is_at_beginning:
-            return f"{lost}, because only its own latest checkpoint has that position"
+        if latest.layout == UNCOUNTED or not self.is_at_beginning:
+            return f"{lost}, because only its own latest checkpoint has that position, for the same data and split"
         return (
             f"{lost}, because the data was split otherwise (islands x parts x sequence length x workers were "
             f"{latest.layout}, and are {self._parts.layout})"
@@ -199,7 +210,7 @@ class CountedBatches:
             self._peeked = []
             if not batches:
                 return
-            self._is_at_beginning = False
+            self.is_at_beginning = False
             yield batches[0]
 
     def _draw(self) -> list[Any]:

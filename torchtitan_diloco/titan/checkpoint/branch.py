@@ -145,7 +145,9 @@ def _seek(point: BranchPoint, setup: Setup, keep: bool) -> list[str]:
     feed = setup.feed
     found = None
     if not isinstance(feed, CorpusDataLoader):
-        return inherit_positions(point, setup.batches, setup) if keep and setup.batches else []
+        if keep and setup.batches:
+            inherit_positions(point, setup.batches, setup)
+        return []
     if setup.group.is_gateway:
         found = branch_positions(point, _order_of(feed), keep)
     positions, warnings = setup.group.broadcast(found)

@@ -61,8 +61,8 @@ COMPARED_ROWS = 4096
 """Rows that are compared at a time, since a login node has little memory."""
 
 DATA_RESTARTS = Finding(
-    "the data is read from its beginning, since the position of TorchTitan 0.2's loader cannot be restored",
-    "use other data to avoid repeats",
+    "the position of TorchTitan 0.2's loader cannot be restored, which stops a new run",
+    'set checkpoint.exclude_from_loading = ["dataloader"], and use other data to avoid repeats',
 )
 
 _RENAMED_AFTER_02 = {

@@ -194,7 +194,7 @@ class WarmStart(CheckpointManager):
         if is_02:
             self.warnings += (DATA_RESTARTS,)
         elif why := go_on_reading(loader, checkpoint_id, held, self._ranks.group):
-            self.warnings += (f"the data is read from its beginning, since {why}",)
+            self.warnings += (f"the data position cannot be restored, since {why}",)
         else:
             self.has_loader_state = True
 

@@ -10,13 +10,14 @@ import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import Any
 
 import xxhash
 from datasets import Dataset
+from torch.utils._pytree import tree_leaves
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.config.override import derive
 
@@ -46,6 +47,7 @@ else:
 logger = logging.getLogger(__name__)
 
 _PARTITION = "partition"
+_FOLDING = "data.loader_ranks, island.id, semi_sync.num_islands"
 
 SKIP_REPORT_S = 30.0  # between two log lines of a long skip
 
@@ -136,25 +138,29 @@ class RankData:
 
     def keep_parts(self, keys: Iterable[str]) -> bool:
         """Take the parts of the checkpoint that has these flat keys, before it is loaded. Return whether to load them."""
-        reader = self._reader
         count = sum(key.startswith(f"{DATALOADER}.dp_rank_") for key in keys)
-        if count in (0, reader.ranks):
-            return True
+        if count not in (0, self._reader.ranks):
+            self._divide(count)
+        return True
+
+    def _divide(self, count: int) -> Parts:
+        """Open the island's data again, in the parts of an earlier job."""
+        reader = self._reader
         self._count = count
         numbers = range(reader.rank % count, count, reader.ranks)
         self._parts = [_open_part(self._trainer, replace(reader, rank=n, ranks=count)) for n in numbers]
         self._trainer.dataloader = self
         if reader.rank == 0:
             logger.warning(
-                "%d data-parallel rank(s) continue the %d part(s) of training.dataset that the checkpoint has; "
+                "%d data-parallel rank(s) continue the %d part(s) of training.dataset that an earlier job has made; "
                 "see docs/reference/lighthouse.md#another-number-of-ranks",
                 reader.ranks,
                 count,
             )
-        return True
+        return self.parts()
 
     def __iter__(self) -> Iterator[Any]:
-        batches = CountedBatches(self._reader.island, is_strict=False)
+        batches = CountedBatches(self._reader.island)
         batches.open(self.parts())
         return iter(batches)
 
@@ -169,6 +175,7 @@ class RankData:
             ranks=reader.ranks,
             islands=reader.islands,
             workers=self._workers(),
+            divide=self._divide,
         )
 
     def _workers(self) -> int:
@@ -176,9 +183,9 @@ class RankData:
         return int(getattr(self._trainer.config.dataloader, "num_workers", 0))
 
     @property
-    def has_state(self) -> bool:
-        """Whether every part of this rank has taken the position in a checkpoint."""
-        return all(state.is_restored for _, state in self._parts)
+    def changes(self) -> set[str]:
+        """The settings that differ from a loaded checkpoint's, so that a part of this rank could not take its position."""
+        return {name for _, state in self._parts for name in state.changes}
 
     def state_dict(self) -> dict[str, Any]:
         return dict(ChainMap(*(state.state_dict() for _, state in self._parts)))
@@ -202,7 +209,7 @@ class PartitionState:
     def __init__(self, loader: Any, reader: Reader, sizes: list[int] | None = None) -> None:
         self._loader = loader
         self._key = f"dp_rank_{reader.rank}"
-        self.is_restored = False
+        self.changes: list[str] = []
         parts = [source._data for source in sources_of(loader)]
         self._label = {
             "island.id": reader.island,
@@ -223,7 +230,7 @@ class PartitionState:
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore the position, or warn that it is one in another partition.
+        """Restore the position, or list the ``changes`` if it is one in another partition.
 
         Raises UserError for another TorchTitan version.
         """
@@ -235,14 +242,9 @@ class PartitionState:
                 'or set checkpoint.exclude_from_loading = ["dataloader"] to read the data from its beginning'
             )
         saved = position.pop(_PARTITION, self._unlabelled)
-        if changed := [name for name, value in self._label.items() if saved.get(name) != value]:
-            logger.warning(
-                "the checkpoint's data was split differently (%s); this island reads its part from the beginning",
-                ", ".join(changed),
-            )
-            return
-        self._loader.load_state_dict(state_dict | {self._key: pickle.dumps(position)})
-        self.is_restored = True
+        self.changes = [name for name, value in self._label.items() if saved.get(name) != value]
+        if not self.changes:
+            self._loader.load_state_dict(state_dict | {self._key: pickle.dumps(position)})
 
 
 class _CountedLoader:
@@ -264,16 +266,20 @@ def count_batches(
 ) -> Iterable[Any]:
     """Open ``batches`` once the checkpoint is loaded, and return what to iterate instead of ``loader``.
 
-    ``data`` has the loader's parts, if the island has split it. Raises UserError if the checkpoint has no position in them.
+    ``data`` has the loader's parts, if the island has split it. Call on all ranks. Raises UserError if the checkpoint has no
+    position in them.
     """
     checkpoints = trainer.checkpointer
-    has_state = getattr(checkpoints, "has_loader_state", False) and (data is None or data.has_state)
+    # One more document changes the part of only one rank.
+    changes = sorted(set().union(*trainer.group.all_gather(data.changes if data else set())))
+    has_state = getattr(checkpoints, "has_loader_state", False) and not changes
     may_restart = DATALOADER in getattr(checkpoints, "exclude_from_loading", ())
     is_resumed = trainer.step > 0 and not getattr(checkpoints, "began_with", None)
-    if is_resumed and batches.is_strict and not (has_state or may_restart):
+    if is_resumed and not (has_state or may_restart):
+        settings = ", ".join(changes) or f"{_FOLDING} and the loader's settings"
         raise UserError(
             f"data: the checkpoint of step {trainer.step} has a position in data that was split otherwise; restore "
-            f"data.loader_ranks, island.id, semi_sync.num_islands and the loader's settings, or, {RESTART}"
+            f"{settings}, or, {RESTART}. If the setting is there already, add checkpoint.load_step = {trainer.step}"
         )
     step = trainer.step if is_resumed or has_state else 0
     batches.open(_counted_parts(trainer, loader, data), step, has_state=has_state, may_restart=may_restart)
@@ -314,29 +320,25 @@ def has_other_islands_loader(point: BranchPoint, island: int) -> bool:
     return bool(saved) and Series(*saved["series"]).island != island
 
 
-def inherit_positions(point: BranchPoint, batches: CountedBatches, setup: Setup) -> list[str]:
-    """Continue after the batches that a branch's run has merged, and return the warnings. Raises UserError on all ranks."""
+def inherit_positions(point: BranchPoint, batches: CountedBatches, setup: Setup) -> None:
+    """Continue after the batches that a branch's run has merged. Raises UserError on all ranks."""
     description = point.stored.description
     outer = description.get("outer", {})
     positions = {name: end for name, end in outer.get("positions", {}).items() if series_of(name)}
     batches.restore(description.get("own", {}).get(KEY))
-    warnings = []
-    if batches.is_strict and not is_counted(positions):
+    if not is_counted(positions):
         is_of_corpus = setup.group.broadcast(setup.group.is_gateway and point.positions() is not None)
-        islands = range(setup.config.num_islands) if outer else [setup.island]
+        islands = range(setup.config.num_islands) if outer or batches.is_at_beginning else [setup.island]
         # The other islands learn from these names that only their own checkpoints have their positions.
         unknown = set() if is_of_corpus else set(islands) - latest_series(positions).keys()
         positions |= {Series(island, 0, UNCOUNTED).stream(0): 1 for island in unknown}
-    elif point.anchors_only and not positions:
-        warnings.append(
-            "a milestone has no position for this data loader, so the data is read from the beginning"
-        )
-    if not batches.follow(positions):
-        warnings.append(
-            "the run's position does not fit this data loader, so the data is read from the beginning"
-        )
+    try:
+        batches.follow(positions)
+    except UserError:
+        # A branch that has begun has positions of its own. Otherwise the join meets these again, and raises the error.
+        if not setup.config.traits.shared_anchor:
+            raise
     batches.inherited = positions
-    return warnings
 
 
 class FoldedData(RankData):
@@ -391,6 +393,9 @@ class FoldedData(RankData):
         wanted = {f"{DATALOADER}.{name}" for name in ("world_size", *map(_part_key, range(self._count)))}
         return stored == wanted
 
+    def parts(self) -> Parts:
+        return replace(super().parts(), divide=None)  # data.loader_ranks fixes their number
+
     def _workers(self) -> int:
         return int(getattr(self._parts[0][0], "num_workers", 0))
 
@@ -403,7 +408,7 @@ class _PartState:
         self._key = _part_key(number)
         self._count = count
         self._place = place
-        self.is_restored = False
+        self.changes: list[str] = []
 
     def state_dict(self) -> dict[str, Any]:
         state = {"place": self._place, "loader": self._loader.state_dict()}
@@ -411,9 +416,10 @@ class _PartState:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         state = pickle.loads(state_dict[self._key])  # noqa: S301  (DCP unpickles the same file)
-        if isinstance(state, dict) and state.get("place") == self._place:
+        is_same = isinstance(state, dict) and state.get("place") == self._place
+        self.changes = [] if is_same else [_FOLDING]
+        if is_same:
             self._loader.load_state_dict(state["loader"])
-            self.is_restored = True
 
 
 def _part_key(number: int) -> str:
@@ -436,9 +442,21 @@ def ending_together(
 def first_digest(batch: Any, seq_len: int) -> str:
     """Return a hash of a batch's first sequence, by which islands that read the same data are recognized.
 
-    It is "" if there is no batch, or its format is unknown.
+    If the batch has another format than TorchTitan's, all its values count. It is "" if there are none.
     """
     with suppress(AttributeError, LookupError, TypeError):  # the user's batch may have any format
         inputs = batch.as_input_dict() if hasattr(batch, "as_input_dict") else batch[0]
         return xxhash.xxh3_64_hexdigest(repr(inputs["input"].flatten()[:seq_len].tolist()).encode())
-    return ""
+    values = list(_values_in(batch))
+    return xxhash.xxh3_64_hexdigest(repr(values).encode()) if values else ""
+
+
+def _values_in(batch: Any) -> Iterator[Any]:
+    """Yield the contents of the tensors, arrays and texts in a batch of any format."""
+    for leaf in tree_leaves(batch):
+        if hasattr(leaf, "tolist"):
+            yield leaf.tolist()
+        elif isinstance(leaf, str | bytes):
+            yield leaf
+        elif is_dataclass(leaf):
+            yield from _values_in([getattr(leaf, field.name) for field in fields(leaf)])
