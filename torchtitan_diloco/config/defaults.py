@@ -15,6 +15,7 @@ from torchtitan_diloco.config.schema.diloco import BY_TOKENS, SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import declared, get, keys, put
 from torchtitan_diloco.config.schema.ranges import Kept, PerIsland
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
+from torchtitan_diloco.config.schema.titan import LRSchedulerConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.outer_step import allows_adaptive
 from torchtitan_diloco.config.validation.timeouts import commits_among_peers
@@ -114,6 +115,10 @@ def _needs_longer_interval(config: RunConfig) -> bool:
     return max(fragments, sync.overlap + 1) > SemiSyncConfig().sync_every
 
 
+def _short_warmup(config: RunConfig) -> int:
+    return (config.lr_scheduler.total_steps or config.training.steps) // 4
+
+
 def _has_outer_sgd(config: RunConfig) -> bool:
     sync = config.semi_sync
     return sync.traits.has_slots and not sync.traits.plain_average and sync.outer.name == "sgd"
@@ -178,6 +183,11 @@ TABLE = (
         {"semi_sync.sync_every": 100},
     ),
     Defaults(
+        "With a schedule of fewer than 800 steps",
+        lambda c: _short_warmup(c) < LRSchedulerConfig().warmup_steps,
+        {"lr_scheduler.warmup_steps": Derived("a quarter of the schedule", _short_warmup)},
+    ),
+    Defaults(
         "With several islands that share a loader of your own",
         needs_parts,
         {
@@ -218,6 +228,11 @@ TABLE = (
         {"island.gateways": "per_node"},
     ),
     Defaults("With SGD as the outer optimizer", _has_outer_sgd, {"semi_sync.outer.momentum": 0.5}),
+    Defaults(
+        "With SGD as the outer optimizer, and RDA",
+        lambda c: _has_outer_sgd(c) and c.semi_sync.merge.method == "rda",
+        {"semi_sync.outer.lr": 0.35},
+    ),
     Defaults(
         "With AdamW as the outer optimizer",
         lambda c: c.semi_sync.outer.name == "adamw",

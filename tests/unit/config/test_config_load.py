@@ -294,7 +294,10 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("[training]\nsteps = 50", "lr_scheduler.warmup_steps (200) covers all 50 steps"),
+        (
+            "training.steps = 50\nlr_scheduler.warmup_steps = 200",
+            "lr_scheduler.warmup_steps (200) covers all 50 steps",
+        ),
         (
             "[semi_sync]\nsync_every = 99999",
             "semi_sync.sync_every (99999) is more than training.steps (10000): the islands exchange only once, at the last",

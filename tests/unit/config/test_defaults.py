@@ -101,6 +101,16 @@ def test_earlier_runs_have_a_value_for_each_kept_key():
     assert load().defaults.values.keys() - {defaults.BEGAN_UNWEIGHTED} == defaults_of({}, {}).keys()
 
 
+def test_a_begun_run_keeps_its_warm_up_and_its_outer_rate():
+    flags = ["--training.steps=100", "--semi_sync.merge.method=rda"]
+    new = load(" ".join(flags)).defaults
+    of_1_0 = new.values | {"lr_scheduler.warmup_steps": 200, "semi_sync.outer.lr": 0.7}
+    config = load_config("run.toml", flags, defaults=RunDefaults(of_1_0, DefaultsSource.RUN)).config
+    assert (config.lr_scheduler.warmup_steps, config.semi_sync.outer.lr) == (200, 0.7)
+    extended = load_config("run.toml", ["--training.steps=5000"], defaults=new.as_begun()).config
+    assert extended.lr_scheduler.warmup_steps == 25
+
+
 def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
     monkeypatch.setitem(TRANSPORTS, "pigeon", TransportTraits(hub_link=True))
     config = RunConfig()
@@ -115,6 +125,12 @@ def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
     [
         ("--semi_sync.outer.adaptive false", "semi_sync.outer.momentum", 0.5),
         ("--semi_sync.merge.method rda", "semi_sync.outer.momentum", 0.5),
+        ("--semi_sync.merge.method rda", "semi_sync.outer.lr", 0.35),
+        ("--semi_sync.merge.method rda --semi_sync.outer.name adamw", "semi_sync.outer.lr", 0.01),
+        ("--training.steps 200", "lr_scheduler.warmup_steps", 50),
+        ("--training.steps 20 --lr_scheduler.total_steps 400", "lr_scheduler.warmup_steps", 100),
+        ("--training.steps 1000", "lr_scheduler.warmup_steps", 200),
+        ("--training.steps 100 --job.base llama3.llama3_8b", "lr_scheduler.warmup_steps", 25),
         ("--semi_sync.method gossip", "semi_sync.outer.momentum", 0.5),
         ("--semi_sync.outer.name adamw", "semi_sync.outer.momentum", 0.9),
         ("--semi_sync.outer.name adamw", "semi_sync.outer.lr", 0.01),
