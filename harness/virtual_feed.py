@@ -11,6 +11,7 @@ class LeasedFeed:
     """Reads leases once the method assigns some, and otherwise streams, as ``CorpusDataLoader`` does."""
 
     placed = True
+    batches_per_step = 1
 
     def __init__(self, sources: Sequence[Source], batch_size: int, island: int) -> None:
         self.sources, self.batch_size = sources, batch_size

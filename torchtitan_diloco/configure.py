@@ -81,6 +81,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
             sources=config.data.sources,
             seed=config.data.seed,
             shards=config.data.shards,
+            mixes_by_lease=config.data.mixing == "by_lease",
             held_out=config.data.held_out,
             held_out_from=placement,
             known=corpora,

@@ -59,6 +59,7 @@ from torchtitan_diloco.util.network import interface_between_nodes
 from torchtitan_diloco.util.process import LAUNCHER_PID, die_with_parent, quick_imports
 from torchtitan_diloco.util.runtime import describe_failure
 from torchtitan_diloco.workflows.check import findings
+from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
 from torchtitan_diloco.workflows.check.preflight.software import explain_failure
 
 if TYPE_CHECKING:
@@ -361,6 +362,9 @@ class IslandProcess:
             if not (_is_slurm_job() or _has_checkpoint(resolved, folder)):
                 require_callbacks(names)
             self._callbacks = Callbacks(names, folder)
+        # A Slurm job has passed this check at its submission, and may be that of a purged site of a begun run.
+        if resolved.missing_weights and not _is_slurm_job():
+            findings.require_no_errors(findings.check(with_defaults_of_hub(resolved), findings.WEIGHTS))
         require_allocated_gpus()
         if resolved.config.uses_account_token:
             fall_back_to(resolved.config.job.dump_folder)

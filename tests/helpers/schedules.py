@@ -75,6 +75,7 @@ class Feed:
     island: int
     walk: Walk = field(init=False)
     placed = True
+    batches_per_step = 1
 
     def __post_init__(self) -> None:
         self.walk = Walk(self.sources, self.batch, phase=self.island)

@@ -58,8 +58,9 @@ class Sites:
                 shutil.copy(self.folder / "origin" / name / file, site / "download" / file)
             prepare_share(site / "download", site / name, share, SEQ_LEN)
             shutil.rmtree(site / "download")
-        sources = (
-            f'{{ path = "web", weight = 3, share = "{share}" }}, {{ path = "books", share = "{share}" }}'
+        weights = {"web": 3, "books": 1}
+        sources = ", ".join(
+            f'{{ path = "{n}", weight = {w}, share = "{share}" }}' for n, w in weights.items()
         )
         (site / "run.toml").write_text(f"{SETTINGS}sources = [{sources}]\n")
 

@@ -29,6 +29,7 @@ prepare_from = "bundled:kjv"
 weight = 3.0
 [[data.sources]]
 path = "data/megatron.bin"
+weight = 1.0
 [training]
 local_batch_size = 4
 seq_len = 64

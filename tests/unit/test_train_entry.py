@@ -111,6 +111,20 @@ def test_a_trainer_records_that_its_hub_is_down(
     assert state_and_alerts("outputs/trial") == ("stopped", ["not_joined"])
 
 
+def test_a_new_run_that_weighs_only_some_sources_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(INCARNATION, "first")
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    monkeypatch.setattr(train, "die_with_parent", lambda: None)
+    monkeypatch.setattr(train, "end", sys.exit)
+    sources = '--data.sources=[{"path": "a", "weight": 2}, {"path": "b"}]'
+    with tiny.single_rank(), pytest.raises(SystemExit):
+        train.main(["--job.config_file", str(QUICKSTART), "--job.name=trial", sources])
+    assert "is not set for b" in read_state(tmp_path / "outputs/trial/island-0").reason
+
+
 def state_and_alerts(run: str) -> tuple[str, list[str]]:
     """Return the state of island 0 and the kinds of the alerts, for a run that fails `status --check`."""
     with redirect_stdout(io.StringIO()) as output:

@@ -136,6 +136,7 @@ def _resolve(
         words,
         loader.text,
         unread,
+        loader.missing_weights,
     )
 
 
@@ -175,6 +176,7 @@ class _Loader:
         self.deferred: list[Deferred] = []
         self.renamed: dict[str, str] = {}
         self.notes: list[str] = []
+        self.missing_weights: tuple[Finding, ...] = ()
 
     def layers(self, island: Island | None) -> list[Layer]:
         return [self.base, self.written, *([island.layer] if island else []), self.command]
@@ -488,6 +490,7 @@ class _Loader:
         layer = DefaultLayer(self.base, stacks, self.config)
         kept = layer.apply(known)
         self.notes += layer.notes
+        self.missing_weights = tuple(dict.fromkeys(layer.missing_weights))
         for i, island in enumerate(self.islands):
             supplied = {key: where for key, where in island.layer.where.items() if where in DEFAULTS}
             self.written.where |= {f"{ISLANDS}[{i}].{key}": where for key, where in supplied.items()}

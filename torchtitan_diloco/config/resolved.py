@@ -61,6 +61,8 @@ class Resolved:
     """The file's content. With ``overrides``, it can be loaded again."""
     unread_sources: tuple[Finding, ...] = ()
     """What [data] says in vain, because all [[islands]] tables replace its sources. `config` no longer shows that."""
+    missing_weights: tuple[Finding, ...] = ()
+    """The sources without a weight beside one that has a number, unless the run or its origin is known to have begun."""
 
     @property
     def written(self) -> frozenset[str]:

@@ -22,7 +22,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name, island_of
 from torchtitan_diloco.store.hub_state import stored_terms
-from torchtitan_diloco.store.migrations.settings import defaults_of, resolved_choices
+from torchtitan_diloco.store.migrations.settings import defaults_of, resolved_choices, with_later_keys
 from torchtitan_diloco.store.model_record import ModelRecord
 
 _OF_WEIGHTS = ("model.flavor_version", "data.held_out_from", "data.sources.bos")
@@ -142,13 +142,15 @@ def _of_replayed_run(config: RunConfig) -> Values:
     if not config.semi_sync.decoupled.replay:
         return {}
     run = Path(config.semi_sync.decoupled.replay)
-    return at_site(config, run / island_name(0)) or dict(stored_terms(RunPaths(run).hub).get("defaults", {}))
+    values = at_site(config, run / island_name(0)) or stored_terms(RunPaths(run).hub).get("defaults", {})
+    return with_later_keys(values)
 
 
 def _of_origin(config: RunConfig) -> Values:
     if not config.checkpoint.initial_load_path:
         return {}
     values = _in_folder(config, Path(config.checkpoint.initial_load_path))
-    values.pop("training.chat_encoding", None)  # a branch may take the better one
+    for key in ("training.chat_encoding", "data.mixing"):  # a branch may take the better ones
+        values.pop(key, None)
     prefixes = _OF_WEIGHTS if config.checkpoint.initial_load_model_only else _OF_TRAINING
     return {key: value for key, value in values.items() if key.startswith(prefixes)}

@@ -29,18 +29,18 @@ model = {{ name = "llama3", hf_assets_path = "tokenizer", hf_assets_repo = "org/
 training.seq_len = 16
 data.sources = [
     {{ path = "data/web", prepare_from = "{WEB}", divided = true, weight = 3 }},
-    {{ path = "data/code", prepare_from = "code", text_key = "content", divided = true }},
-    {{ path = "data/notes", prepare_from = "hf://datasets/org/web@{COMMIT}/notes.jsonl" }},
+    {{ path = "data/code", prepare_from = "code", text_key = "content", divided = true, weight = 1 }},
+    {{ path = "data/notes", prepare_from = "hf://datasets/org/web@{COMMIT}/notes.jsonl", weight = 1 }},
 ]
 islands = [{{ id = 0, data.share = "0-49" }}, {{ id = 1, data.share = "50-99" }}]
 """
 FILES = [f"{number}.jsonl" for number in range(5)]
 OLD_FORM = """
 model.name = "llama3"
-data.sources = [{ path = "web", weight = 2 }, { path = "code" }]
+data.sources = [{ path = "web", weight = 2 }, { path = "code", weight = 1 }]
 islands = [
-    { id = 0, data.sources = [{ path = "web", weight = 2, share = "0-49" }, { path = "code" }] },
-    { id = 1, data.sources = [{ path = "web", weight = 2, share = "50-99" }, { path = "code" }] },
+    { id = 0, data.sources = [{ path = "web", weight = 2, share = "0-49" }, { path = "code", weight = 1 }] },
+    { id = 1, data.sources = [{ path = "web", weight = 2, share = "50-99" }, { path = "code", weight = 1 }] },
 ]
 """
 
@@ -276,7 +276,7 @@ def test_a_saved_configuration_gives_each_island_its_own_share(command):
 @pytest.mark.parametrize(
     "new, message",
     [
-        ('weight = 2 }, { path = "books" }', "no island reads books"),
+        ('weight = 2 }, { path = "books", weight = 1 }', "no island reads books"),
         ("weight = 5 }", "no island gives web this weight"),
     ],
 )

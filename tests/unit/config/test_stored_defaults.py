@@ -2,6 +2,7 @@
 
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -15,6 +16,7 @@ from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.reading.samples import open_sources
 from torchtitan_diloco.store.migrations.settings import edition_1
+from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.workflows.run import launch
 from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder, run_record
 
@@ -95,6 +97,21 @@ def test_a_new_run_has_those_of_the_release_until_it_is_given_the_runs():
     )
     again = load_again(resolved, begun)
     assert kept(again) == BEGUN and again.config.training.steps == 6 and again.defaults == begun
+
+
+def test_a_run_of_1_0_keeps_its_order_of_samples_and_its_branch_takes_the_new_one():
+    assert load_config("run.toml").config.data.mixing == "by_step"
+    record = ModelRecord.read(CHECKPOINT, {}, "checkpoint.folder", tokenizer=False)
+    stored = record.settings["defaults"]
+    del stored["data.mixing"]
+    with mock.patch.object(ModelRecord, "read", return_value=record):
+        at_site = load_config("run.toml")
+        branch = {"job.name": "branch", "checkpoint.initial_load_path": str(CHECKPOINT)}
+        branched = load_config("run.toml", branch | {"checkpoint.initial_load_model_only": False})
+    from_hub = load_config("run.toml", defaults=RunDefaults(stored, DefaultsSource.RUN))
+    assert at_site.config.data.mixing == from_hub.config.data.mixing == "by_lease"
+    assert trainer_config(at_site).dataloader.mixes_by_lease
+    assert branched.config.data.mixing == "by_step"
 
 
 def test_the_file_wins_over_a_stored_default():

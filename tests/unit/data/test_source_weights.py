@@ -15,6 +15,7 @@ from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.data.reading.source_weights import known_weights
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
+from torchtitan_diloco.workflows.check import findings
 
 SEQ_LEN = 8
 RUN = f"""
@@ -104,6 +105,30 @@ def test_a_weight_that_is_added_later_leaves_the_others_in_proportion():
     added = PLAIN.replace("]", ', { path = "medium", weight = 0.25 }]')
     assert known_weights(load(added, defaults=begun)) == [1.8, 0.2, 0.25]
     assert known_weights(load(added)) == [1, 1, 0.25]
+
+
+MIXED = 'data.sources = [{ path = "large" }, { path = "small" }, { path = "medium", weight = 0.5 }]'
+
+
+@pytest.mark.parametrize("text", [MIXED, f"{PLAIN}\nislands = [{{ id = 0 }}, {{ id = 1, {MIXED} }}]"])
+@pytest.mark.parametrize("command", ["validate", "run"])
+def test_a_new_run_that_weighs_only_some_sources_is_refused(capsys, command, text):
+    load(text)
+    assert dispatch([command, "run.toml"]) == 2
+    assert "data.sources[1].weight: is not set for small" in "".join(capsys.readouterr())
+
+
+def test_a_site_of_a_run_that_began_with_only_some_weights_goes_on():
+    def severities(*flags, **arguments):
+        resolved = load_config("run.toml", flags, **arguments)
+        return {finding.severity for finding in findings.check(resolved, findings.WEIGHTS)}
+
+    load(f"{MIXED}\nsemi_sync.num_islands = 2")
+    begun = load_config("run.toml").defaults.as_begun()
+    assert severities() == {"error"}
+    assert severities("--island.id=1") == {"warning"}  # it learns only at its join whether the run has begun
+    assert not severities(defaults=begun)
+    assert known_weights(load(MIXED, defaults=begun)) == [1, 1, 0.5]
 
 
 @pytest.mark.parametrize("edition", [1, 2])

@@ -1,6 +1,6 @@
 """Give each key that nobody has set its default: the one that the run began with, or else that of this release."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -8,7 +8,7 @@ from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.defaults import AUTO_KEYS, BEGAN_UNWEIGHTED, KEPT_IN_SOURCES, SOURCES
 from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.layers import Layer, combine
-from torchtitan_diloco.config.run_defaults import RunDefaults
+from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.config.schema.fields import get, keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -18,9 +18,10 @@ from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITI
 from torchtitan_diloco.config.validation.ranges import broken_ranges
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.store.migrations.settings import edition_1_for, with_edition_of_file
+from torchtitan_diloco.store.migrations.settings import edition_1_for, with_edition_of_file, with_later_keys
 
 EDITION = "job.edition"
+_WEIGHT = f"{SOURCES}.weight"
 _MODEL_ONLY = "checkpoint.last_save_model_only"
 
 Values = dict[str, Any]
@@ -37,6 +38,17 @@ def _has_weights(layer: Layer) -> bool:
     return any(weight not in (0, BY_TOKENS) for weight in written)
 
 
+def _missing_weights(layer: Layer) -> Iterator[Finding]:
+    """Such a source would count as 1 whatever its size, so one written weight could multiply a small source's share."""
+    for i, source in enumerate(layer.values.get(SOURCES, []) if _has_weights(layer) else []):
+        if f"{SOURCES}[{i}].weight" not in layer.where:
+            yield Finding(
+                f"{SOURCES}[{i}].weight: is not set for {source.path}, although another source has a weight",
+                f'give every source a number, or "{BY_TOKENS}" to weigh it by its size. A run that has begun with this '
+                f'file has 1, or "{BY_TOKENS}" if it began without any weights',
+            )
+
+
 class DefaultLayer:
     """Completes the lowest layer of one file.
 
@@ -44,6 +56,9 @@ class DefaultLayer:
         base: That layer, which so far has the values of job.base.
         stacks: The layers of each island, which begin with ``base``.
         configure: Returns the configuration that some layers give.
+
+    Attributes:
+        missing_weights: A finding for each source of a new run that has no weight, although another has one.
     """
 
     def __init__(
@@ -53,6 +68,7 @@ class DefaultLayer:
         configure: Callable[[Sequence[Layer]], RunConfig],
     ) -> None:
         self.notes: list[Finding] = []
+        self.missing_weights: list[Finding] = []
         self._base = base
         self._stacks = stacks
         self._configure = configure
@@ -70,6 +86,8 @@ class DefaultLayer:
     def apply(self, known: RunDefaults | None) -> RunDefaults:
         """Put the defaults into the layers, and return those that the run keeps. See `load_config` for ``known``."""
         stored = known if known and known.values else self._find(is_new=known is not None)
+        if stored.source is DefaultsSource.RUN:  # a hub or a peer passes them on as they were stored
+            stored = RunDefaults(with_later_keys(stored.values), stored.source)
         stored = RunDefaults(with_edition_of_file(stored.values, self._written_edition()), stored.source)
         of_edition = self._of_edition()
         today, _ = self._fill({})
@@ -83,6 +101,8 @@ class DefaultLayer:
             if values[key] != get(lowest, key) or origins[key] != DEFAULT:
                 self._base.put(key, values[key], origins[key])
         values[BEGAN_UNWEIGHTED] = stored.values.get(BEGAN_UNWEIGHTED) or self._has_only_unweighted_mixtures()
+        if _WEIGHT not in stored.values and values[_WEIGHT] == BY_TOKENS:
+            self.missing_weights = [each for layer in self._given_layers for each in _missing_weights(layer)]
         self._complete_sources(values, origins)
         self._note_unused_edition(of_edition, stored.values)
         # For these keys, "auto" means the value that the run has, even if the file has set it so far.
@@ -164,7 +184,7 @@ class DefaultLayer:
     def _complete_sources(self, values: Values, origins: dict[str, str]) -> None:
         for layer in self._given_layers:
             sources = layer.values.get(SOURCES, [])
-            # A missing weight is 1 beside a written one, unless that was added to a run without weights.
+            # Beside a written weight, a missing one is 1 in the earlier runs that began so. New ones are refused.
             is_unweighted = _is_mixture(layer) and (values[BEGAN_UNWEIGHTED] or not _has_weights(layer))
             names = [name for name in KEPT_IN_SOURCES if name != "weight" or is_unweighted]
             for i in range(len(sources)):

@@ -73,7 +73,8 @@ class DataSource:
     ".auto-00000000" follows the tokenizer, `training.seq_len` and this table, so that a change gets its own corpus."""
     weight: Annotated[Literal["tokens"] | float, SOURCE_WEIGHT, KEPT] = 1.0
     """Share of the samples, relative to the other sources; 0 disables the source. If no source has a weight above 0, the
-    default is "tokens": the source's size, divided by the mean size of such sources."""
+    default is "tokens": the source's size, divided by the mean size of such sources. Otherwise a new run needs the key
+    in every source."""
     prepare_from: str = ""
     """The input from which `data prepare FILE`, or else the first job, makes `path`: a file, a folder, a pattern,
     "hf://datasets/OWNER/NAME@COMMIT/FILES" or "bundled:kjv"; "" = `path` must exist."""
@@ -114,6 +115,9 @@ class DataConfig:
     ] = "shards"
     """With "shards", islands read equal numbers of shards. With "elastic", they lease samples as fast as they train, and
     sites can be added and retired while the run trains (docs/guides/data.md#elastic-data)."""
+    mixing: Annotated[Literal["by_step", "by_lease"], RunWide(OF_THE_RUN)] = "by_step"
+    """What chooses each sample's source with elastic data. "by_step" gives every source its share. "by_lease" is the order
+    of the runs that began with release 1.0.0 or earlier, and starves or overreads sources with small weights."""
     shared: Annotated[bool, RunWide(OF_THE_RUN)] = True
     """Whether all islands must hold the same corpora, which is checked when they join; false = each may have its own.
 

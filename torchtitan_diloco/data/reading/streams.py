@@ -26,6 +26,9 @@ logger = logging.getLogger(__name__)
 NAME_LENGTH = 12
 """Hex digits of a manifest's digest that name a source within a run."""
 
+PHASE_OFFSET = 7919
+"""The distance between two islands' first places in the sequence that chooses the sources."""
+
 _CACHED_SAMPLES = 1 << 15
 """Cache an epoch's whole order up to this many samples, since permuting a few costs as much as many."""
 
@@ -311,7 +314,7 @@ class Mixture:
         self._sources = sources
         by_name = {source.name: index for index, source in enumerate(sources)}
         self._heaps: dict[int, list[tuple[int, int, int]]] = {}  # source -> (epoch, within, shard)
-        self._taken = phase * 7919
+        self._taken = phase * PHASE_OFFSET
         for name in share:
             source_name, shard = split(name)
             index = by_name[source_name]

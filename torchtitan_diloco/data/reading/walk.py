@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from torchtitan_diloco.data.corpus import Samples, Sequences, read_mixed
 from torchtitan_diloco.data.reading.streams import (
+    PHASE_OFFSET,
     Mixture,
     Picks,
     Source,
@@ -119,16 +120,24 @@ class Walk:
 class LeaseWalk:
     """Draws sources by weight, and reads each source's leases (see ``outer.samples.leases``) one after another.
 
-    See `Walk` for the arguments.
+    The sources follow the sequence of `draw_sources`, which gives each its share only over a stretch that keeps growing.
+
+    Args:
+        by_lease: Whether the place in that sequence is the sum of the leases' positions, as for ``data.mixing = "by_lease"``.
+            See `Walk` for the other arguments.
 
     Attributes:
         taken: Samples yielded by this object.
     """
 
-    def __init__(self, sources: Sequence[Source], batch_size: int, phase: int = 0) -> None:
+    def __init__(
+        self, sources: Sequence[Source], batch_size: int, phase: int = 0, *, by_lease: bool = False
+    ) -> None:
         self._given = self._sources = [*sources]
         self._batch_size = batch_size
         self._phase = phase
+        self._by_lease = by_lease
+        self._batches = 0  # before the next one, since the run began
         self.layouts = {s.name: Layout(s.samples, s.shards) for s in sources if s.present}
         self.taken = 0
         self.assign({})
@@ -144,6 +153,10 @@ class LeaseWalk:
         """Switch to these leases. The last of each source must be endless."""
         self._positions = {name: position for name, (position, _) in spans.items()}
         self._stops = {name: stop for name, (_, stop) in spans.items()}
+
+    def seek(self, batches: int) -> None:
+        """Draw the sources that follow this many of the island's micro-batches. The leases keep their positions."""
+        self._batches = batches
 
     def weigh(self, weights: Mapping[str, float]) -> None:
         """Change the mixture weights. Omitted sources use their original weight."""
@@ -170,7 +183,9 @@ class LeaseWalk:
 
     def next_batch(self, first: int, count: int) -> Batch:
         """Consume the island's next micro-batch and return ``count`` of its samples, starting at index ``first``."""
-        shares, start = self.shares(), self._phase * 7919 + sum(self._positions.values())
+        shares = self.shares()
+        place = sum(self._positions.values()) if self._by_lease else self._batches * self._batch_size
+        start = self._phase * PHASE_OFFSET + place
         drawn = draw_sources(
             [shares.get(source.name, 0.0) for source in self._sources], start, self._batch_size
         )
@@ -184,6 +199,7 @@ class LeaseWalk:
                     self._positions[name], rows = position + size, rows[size:]
             assert not len(rows), f"the leases of source {source.name} have run out"
         self.taken += self._batch_size
+        self._batches += 1
         own = picks[first : first + count]
         return own.source, *ids_of(own, self._sources)
 

@@ -236,6 +236,7 @@ class LeaseFeed(SampleFeed, Protocol):
     """A loader that reads from ``leases`` once they are assigned."""
 
     leases: LeaseWalk
+    batches_per_step: int
 
 
 class Demand:
@@ -280,6 +281,7 @@ class LeasedData(DataAssignment):
                 "with samples in the shards that are `present`"
             )
         super().__init__(feed, setup.ledger, setup.group, setup.island, config.num_islands)
+        self._lease_feed = feed
         self._walk = feed.leases
         hub_clock = config.traits.hub_clock
         intervals = config.decoupled.max_staleness + STALE_MARGIN if hub_clock else BARRIER_TERM
@@ -395,7 +397,9 @@ class LeasedData(DataAssignment):
         return self._holder.uncommitted(outer.leases, self._walk.positions())
 
     def before_step(self, outer: OuterState | None, step: int) -> None:
-        """Keep a rare source's first samples out of the grants that a pending header has asked for."""
+        # The step outlasts a kill, a heal and a purge, and goes back only with the model.
+        self._walk.seek((step - 1) * self._lease_feed.batches_per_step)
+        # Keep a rare source's first samples out of the grants that a pending header has asked for.
         if unread := self._unread():  # the same on all ranks
             self._apply(outer, self._holder.moved_claims(outer, self._spans(), unread) if outer else None)
 

@@ -19,6 +19,9 @@ Settings = Mapping[str, Any]
 RECORDED_DEFAULTS = "defaults"
 """The key of a run's defaults in the settings of a model record."""
 
+_BEFORE_THE_KEY = {"data.mixing": "by_lease"}
+"""The kept keys that are newer than 1.0.0, with the values that describe a run which has stored none."""
+
 _BY_EDITION = (
     "data.assignment",
     "data.held_out",
@@ -123,7 +126,7 @@ def defaults_of(
         has_hub: Whether a hub holds the model. ``compared`` implies that.
     """
     if RECORDED_DEFAULTS in recorded:
-        return dict(recorded[RECORDED_DEFAULTS])
+        return with_later_keys(recorded[RECORDED_DEFAULTS])
     stored = _dotted(recorded) | dict(compared)
     values = edition_1() | resolved_choices(stored)
     values |= {key: stored[key] for key in _BY_EDITION if key in stored}
@@ -134,7 +137,12 @@ def defaults_of(
     is_gossip = stored.get("semi_sync.method") == "gossip" or "gossip" in (outer or {})
     if is_gossip or not _averages_buffers(compared, outer or {}):
         values["island.buffers"] = "outer_step"
-    return values
+    return with_later_keys(values)
+
+
+def with_later_keys(defaults: Settings) -> dict[str, Any]:
+    """Complete the defaults that a run has stored, if it has any, with the keys that its release did not have."""
+    return _BEFORE_THE_KEY | dict(defaults) if defaults else {}
 
 
 def with_edition_of_file(defaults: Settings, edition: int | None) -> dict[str, Any]:

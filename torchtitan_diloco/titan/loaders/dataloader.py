@@ -55,6 +55,9 @@ class CorpusDataLoader(BaseDataLoader):
         shards: int = 64
         """Number of shards per source; the same for all islands of a run."""
 
+        mixes_by_lease: Annotated[bool, tyro.conf.Suppress] = False
+        """See ``data.mixing``."""
+
         held_out: Annotated[float, tyro.conf.Suppress] = 0.0
         """Share of each source that is never read."""
 
@@ -130,10 +133,12 @@ class CorpusDataLoader(BaseDataLoader):
         self._first = dp_rank * local_batch_size
         self._count = local_batch_size
         self.walk = Walk(self.sources, self.batch_size, phase=config.island_id)
-        self.leases = LeaseWalk(self.sources, self.batch_size, phase=config.island_id)
+        self.leases = LeaseWalk(
+            self.sources, self.batch_size, phase=config.island_id, by_lease=config.mixes_by_lease
+        )
         """With elastic data, the method assigns and saves these, and the streams of ``walk`` are not read."""
         self.batches_per_step = 8
-        """The number of batches that are read ahead together. The trainer sets it before the first batch."""
+        """The batches of an inner step, which are read ahead together. The trainer sets it before the first batch."""
         self.placed = False
         """Whether the position was restored from a saved state."""
         self.on_mixture: Callable[[dict[str, float]], None] = lambda weights: None

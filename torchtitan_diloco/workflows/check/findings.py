@@ -285,6 +285,12 @@ def unread_sources(run: Subject) -> Iterable[str]:
     return run.resolved.unread_sources if has_begun else _errors(run.resolved.unread_sources)
 
 
+def missing_weights(run: Subject) -> Iterable[str]:
+    """Refuse a new run that weighs only some of its sources. A site that can only join it gets a warning."""
+    findings = run.resolved.missing_weights
+    return _errors(findings) if _may_begin(run) else findings
+
+
 def downloads(run: Subject) -> Iterator[str]:
     """Refuse a job that would have to download its data on nodes without a connection."""
     if not (run.job and run.job.site.offline):
@@ -447,6 +453,7 @@ ALL: tuple[Check, ...] = (
     model_limits,
     own_code,
     unread_sources,
+    missing_weights,
     downloads,
     raw_sources,
     corpora,
@@ -520,7 +527,7 @@ class Purpose:
         return replace(self, skips=(*self.skips, *(each for each in ALL if each not in self.stops_at)))
 
 
-_FATAL_ANYWHERE = (tensors, unread_sources, raw_sources, initial_weights, own_code)
+_FATAL_ANYWHERE = (tensors, unread_sources, missing_weights, raw_sources, initial_weights, own_code)
 _OF_DATA = (batches, conversations)
 _BEFORE_A_JOB = (island_files, hub_files, corpus_shares, corpus_options, stored_run, *_OF_DATA)
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
@@ -536,6 +543,8 @@ PREPARED = Purpose(stops_at=_OF_DATA).only_stopping()
 BEFORE_PREPARING = Purpose(stops_at=(unread_sources, raw_sources)).only_stopping()
 AFTER_PREPARING = Purpose(stops_at=(corpus_shares,)).only_stopping()
 """The checks of `data prepare FILE`, beside those of opening the sources."""
+WEIGHTS = Purpose(stops_at=(missing_weights,)).only_stopping()
+"""The check of an island that neither `run` nor `slurm submit` has started."""
 PLAN = Purpose(skips=(*_BEFORE_A_JOB, placeholders, estimates))
 HUB_HOST = Purpose(skips=(*_BEFORE_A_JOB, callbacks, milestone_command))
 SUBMIT = Purpose(
