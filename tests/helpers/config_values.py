@@ -22,6 +22,7 @@ def values(kind: Kind) -> st.SearchStrategy[Any]:
         "int": st.integers(1, 9) | st.integers(-(1 << 63), (1 << 63) - 1),
         "float": st.floats(0, 0.9) | st.floats(allow_nan=False, allow_infinity=False),
         "str": TEXT,
+        "numbers": st.dictionaries(st.sampled_from(["web", "code"]), st.floats(0, 9)),
     }
     if kind.base == "choice":
         found: st.SearchStrategy[Any] = st.sampled_from(kind.choices)
