@@ -29,7 +29,7 @@ model = {{ name = "llama3", hf_assets_path = "tokenizer", hf_assets_repo = "org/
 training.seq_len = 16
 data.sources = [
     {{ path = "data/web", prepare_from = "{WEB}", divided = true, weight = 3 }},
-    {{ path = "data/code", prepare_from = "code", text_key = "content", divided = true, weight = 1 }},
+    {{ path = "data/code", prepare_from = "code", text_key = "content", weight = 1, divided = true }},
     {{ path = "data/notes", prepare_from = "hf://datasets/org/web@{COMMIT}/notes.jsonl", weight = 1 }},
 ]
 islands = [{{ id = 0, data.share = "0-49" }}, {{ id = 1, data.share = "50-99" }}]

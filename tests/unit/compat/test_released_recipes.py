@@ -79,6 +79,8 @@ def changes(file: Path, *, has_begun: bool) -> list[str]:
         changed = [
             key for key in changed if not key.partition(": ")[2].startswith(("data.sources", "stages"))
         ]
+    if not has_begun:  # this key changes the order of a mixture's samples, and no paper's method
+        changed = [key for key in changed if not key.endswith("data.mixing")]
     # The recipes' texts are not code, so the default of format does not affect them.
     return [key for key in changed if not key.endswith((".bos", ".format"))]
 

@@ -241,7 +241,12 @@ def _entry(key: str, value: Any) -> dict[str, Any]:
 
 def edition_2(*, is_adaptive: bool, is_gossip: bool, keeps_pace: bool) -> dict[str, Any]:
     """Return the defaults of edition 2 that are not today's. ``keeps_pace`` is the default with a token budget."""
-    values = {_SYNC_EVERY: 100, "island.rewarm_steps": None, "semi_sync.keep_pace": keeps_pace}
+    values: dict[str, Any] = {
+        _SYNC_EVERY: 100,
+        "island.rewarm_steps": None,
+        "semi_sync.keep_pace": keeps_pace,
+    }
+    values["lr_scheduler.warmup_steps"] = 200
     fixed_step = {} if is_adaptive else {"semi_sync.outer.lr": 0.7, "semi_sync.outer.momentum": 0.9}
     return values | fixed_step | ({"island.buffers": "outer_step"} if is_gossip else {})
 
