@@ -1,4 +1,4 @@
-"""Cases of ``forked_ranks``: the team's model with code that no check can run apart from the trainer. Needs TorchTitan 0.3."""
+"""Cases of ``forked_ranks``: the team's model with code that runs only in the trainer. Needs TorchTitan 0.3."""
 
 import os
 import sys
