@@ -172,11 +172,11 @@ def test_ranks_divide_the_samples_of_leases_in_the_order_of_the_streams():
     whole, *ranks = walks = [LeaseWalk(sources, 6) for _ in range(3)]
     for walk in walks:
         walk.assign(spans)
-    batches = [np.stack(whole.next_batch(0, 6)) for _ in range(4)]
+    batches = [np.stack(whole.next_batch(0, 6)) for _ in range(6)]
     for batch in batches:
         np.testing.assert_array_equal(batch, np.hstack([w.next_batch(3 * r, 3) for r, w in enumerate(ranks)]))
     source, ids, epochs = np.hstack(batches)
-    assert (source == 0).sum() == pytest.approx(18, abs=1)
+    assert (source == 0).sum() == pytest.approx(27, abs=1)
     # Places 11, 13 and 15; then 40 and 41, which are 17 and 18 of epoch 1
     expected = ids_of(
         Picks(np.zeros(5, int), np.array([3, 1, 3, 1, 2]), np.array([2, 3, 3, 10, 10])), sources
