@@ -19,6 +19,9 @@ Settings = Mapping[str, Any]
 RECORDED_DEFAULTS = "defaults"
 """The key of a run's defaults in the settings of a model record."""
 
+_BEFORE_THE_KEY = {"data.mixing": "by_lease"}
+"""The kept keys that are newer than 1.0.0, with the values that describe a run which has stored none."""
+
 _BY_EDITION = (
     "data.assignment",
     "data.held_out",
@@ -123,7 +126,7 @@ def defaults_of(
         has_hub: Whether a hub holds the model. ``compared`` implies that.
     """
     if RECORDED_DEFAULTS in recorded:
-        return dict(recorded[RECORDED_DEFAULTS])
+        return with_later_keys(recorded[RECORDED_DEFAULTS])
     stored = _dotted(recorded) | dict(compared)
     values = edition_1() | resolved_choices(stored)
     values |= {key: stored[key] for key in _BY_EDITION if key in stored}
@@ -134,7 +137,12 @@ def defaults_of(
     is_gossip = stored.get("semi_sync.method") == "gossip" or "gossip" in (outer or {})
     if is_gossip or not _averages_buffers(compared, outer or {}):
         values["island.buffers"] = "outer_step"
-    return values
+    return with_later_keys(values)
+
+
+def with_later_keys(defaults: Settings) -> dict[str, Any]:
+    """Complete the defaults that a run has stored, if it has any, with the keys that its release did not have."""
+    return _BEFORE_THE_KEY | dict(defaults) if defaults else {}
 
 
 def with_edition_of_file(defaults: Settings, edition: int | None) -> dict[str, Any]:
@@ -233,7 +241,12 @@ def _entry(key: str, value: Any) -> dict[str, Any]:
 
 def edition_2(*, is_adaptive: bool, is_gossip: bool, keeps_pace: bool) -> dict[str, Any]:
     """Return the defaults of edition 2 that are not today's. ``keeps_pace`` is the default with a token budget."""
-    values = {_SYNC_EVERY: 100, "island.rewarm_steps": None, "semi_sync.keep_pace": keeps_pace}
+    values: dict[str, Any] = {
+        _SYNC_EVERY: 100,
+        "island.rewarm_steps": None,
+        "semi_sync.keep_pace": keeps_pace,
+    }
+    values["lr_scheduler.warmup_steps"] = 200
     fixed_step = {} if is_adaptive else {"semi_sync.outer.lr": 0.7, "semi_sync.outer.momentum": 0.9}
     return values | fixed_step | ({"island.buffers": "outer_step"} if is_gossip else {})
 
