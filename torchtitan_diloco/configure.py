@@ -156,11 +156,13 @@ def _island_settings(resolved: Resolved, quiet: bool) -> RunConfig:
     require_supported(resolved.config)
     cpu.install()
     from torchtitan_diloco.config.branches import with_cooldown
+    from torchtitan_diloco.data.site.model_assets import require_same_assets
     from torchtitan_diloco.titan.checkpoint.model_check import check_outer_plugin
     from torchtitan_diloco.titan.own_code.checks import require_loader_parts
 
     require_loader_parts(resolved, resolved.config)
     config = with_cooldown(resolved.config)
+    require_same_assets(config, compares_files=os.environ.get("RANK", "0") == "0")
     check_outer_plugin(config)
     config.model.flavor_version = _flavor_version(config)
     if V04 and is_user_base(config.job.base) and "compile.enable" not in resolved.written:
@@ -272,6 +274,7 @@ def _flavor_version(config: RunConfig) -> Any:
 def _open_corpora(config: RunConfig) -> dict[str, Any]:
     """Open the sources once for all loaders, warn of added ones, and return their identities."""
     from torchtitan_diloco.data.reading.samples import added_sources, identities, keep_open, open_sources
+    from torchtitan_diloco.data.site.origin import note_use
     from torchtitan_diloco.titan.loaders.first_rank import rank_0_first
 
     with rank_0_first(config.comm.init_timeout_seconds):
@@ -279,6 +282,8 @@ def _open_corpora(config: RunConfig) -> dict[str, Any]:
     keep_open(opened)
     corpora = identities(config, opened)
     if os.environ.get("RANK", "0") == "0":
+        for path in (path for path, identity in corpora.items() if identity["digest"]):
+            note_use(path)
         for path in added_sources(config, corpora):
             logger.warning(
                 "data.sources: the checkpoint does not know %s, and an island that keeps its shards never reads an "

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.doc_pages import DOCS, blocks, follow
-from tests.helpers.documents import BOS, EOS
+from tests.helpers.documents import EOS
 from tests.helpers.token_files import write_tokens
 from torchtitan_diloco.cli import validate
 from torchtitan_diloco.config.load import load_config
@@ -23,7 +23,7 @@ def test_the_documented_examples_work(
     tokenizer = vocabulary_of("bundled:bpe2048").tokenizer
     for part in range(2):
         texts = [f"And the king had {1000 * part + number} sons in the land." for number in range(400)]
-        documents = [[BOS, *tokenizer.encode(text, add_special_tokens=False).ids, EOS] for text in texts]
+        documents = [[*tokenizer.encode(text, add_special_tokens=False).ids, EOS] for text in texts]
         write_tokens(Path(f"data/web/part-{part}"), documents)
 
     transcript = follow(blocks("guides/data.md"), tmp_path)

@@ -16,6 +16,7 @@ echo "<nvidia_smi_log><gpu>$rows</gpu></nvidia_smi_log>"
 def test_a_bad_data_path_ends_the_chain_with_the_reason(login: LoginNode) -> None:
     """After some tries, since it may only not be mounted."""
     settings = ("--data.sources", '[{"path": "nowhere"}]', "--slurm.tries", "2")
+    login("mkdir", "-p", "nowhere")  # `slurm submit` takes it for a copy that has begun
     jobs = login.submit("bad-data", *settings, chain=3)
     run = login.run("bad-data")
     assert run.end_of(jobs[0]) == ("FAILED", "2:0")

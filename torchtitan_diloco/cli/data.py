@@ -27,7 +27,7 @@ from torchtitan_diloco.cli.stdio import warn
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import island_configs
-from torchtitan_diloco.config.schema.diloco import InputFormat
+from torchtitan_diloco.config.schema.diloco import Bos, InputFormat
 from torchtitan_diloco.config.schema.ranges import SHARE_FORM, is_share
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.auditing.audit import audit_run, describe_report
@@ -38,6 +38,7 @@ from torchtitan_diloco.data.divided.building import (
     divide_listed,
     prepare_share,
 )
+from torchtitan_diloco.data.divided.changes import changes_of
 from torchtitan_diloco.data.divided.index import (
     COMMON,
     Division,
@@ -45,13 +46,16 @@ from torchtitan_diloco.data.divided.index import (
     load_division,
     part_folder,
 )
-from torchtitan_diloco.data.divided.parts import checked_parts, missing_parts, repeats_across_parts
+from torchtitan_diloco.data.divided.parts import NAMED, checked_parts, missing_parts, repeats_across_parts
+from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.manifest import FileRecord
+from torchtitan_diloco.data.preparing.bos import default_bos
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, load_manifest, prepare
-from torchtitan_diloco.data.preparing.sources import SettingNames
+from torchtitan_diloco.data.preparing.sources import EVERY_FILE, Choice, SettingNames
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
 from torchtitan_diloco.data.selection import FORMATS
+from torchtitan_diloco.data.site.progress import Group
 from torchtitan_diloco.data.stamp import open_corpus, verify_once
 from torchtitan_diloco.data.tokens.formats import TokenFile, recorded_tokenizer
 from torchtitan_diloco.data.tokens.listing import Location, is_token_source
@@ -74,7 +78,7 @@ from torchtitan_diloco.workflows.init.transfer import Files, Place, Transfer
 from torchtitan_diloco.workflows.run.signals import interruptible
 
 _FLAGS = SettingNames(input="--input", output="--output", tokenizer="--tokenizer", seq_len="--seq-len")
-_OF_A_FILE = ("file", "island", "site", "submit")
+_OF_A_FILE = ("file", "island", "site", "submit", "only")
 
 
 @dataclass(kw_only=True, slots=True)
@@ -97,6 +101,8 @@ class Prepare:
     """With FILE, the name of the cluster's site profile."""
     submit: tyro.conf.FlagCreatePairsOff[bool] = False
     """With FILE, only download here, and leave the rest to a Slurm job, for which `slurm submit` makes the chain wait."""
+    only: Annotated[Group | None, shown("GROUP", "both")] = None
+    """With FILE, make only the sources that are needed `now`, or only the optional ones, which are for `later`."""
     input: Annotated[tuple[str, ...], shown("SOURCE...", "none")] = ()
     """The text to read: files (which may be compressed), folders, quoted globs, hf:DATASET[:CONFIG[:SPLIT]] or
     bundled:kjv.
@@ -115,9 +121,12 @@ class Prepare:
     """Format of the input, such as `jsonl` or `csv`. `file` makes each text file one document, and `lines` each line.
     `auto` detects the format, but also cuts code and Markdown at blank lines.
     """
-    bos: Literal["always", "tokenizer"] = "always"
+    bos: Annotated[Literal["always", "tokenizer"] | None, shown("RULE", "`tokenizer` for a new corpus")] = (
+        None
+    )
     """`always` begins each document with the BOS token that the tokenizer names. `tokenizer` does so only if the tokenizer
-    adds it to a prompt too. Use that for new runs, so that an export keeps the original tokenizer.
+    adds it to a prompt too, so that an export keeps the original tokenizer. Without this option, a corpus that exists, is
+    unfinished or was purged at --output keeps its rule.
     """
     jobs: Annotated[int | None, shown("N", "one per core")] = None
     """Number of tokenizer processes."""
@@ -144,23 +153,36 @@ class Prepare:
         if missing := [name for name in ("input", "tokenizer", "seq_len", "output") if name not in given]:
             raise UserError(f"{_flags(missing)}: missing; give that, or only the run's file")
         assert self.output is not None
-        if not (self.share or is_divided(self.output)):
-            manifest = self._prepare(self.input, self.output, lambda records: None, self.format)
+        has_parts = bool(self.share) or is_divided(self.output)
+        if has_parts:
+            _checked_share(self.share)
+            _require_same_text(self.input[0], self.output, whole=self.format == "file")
+        prepare_one = partial(self._prepare, bos=self.bos or self._default_bos(self.output))
+        if not has_parts:
+            manifest = prepare_one(self.input, self.output, lambda records: None, self.format)
             print(_summary(self.output, manifest))
             return
-        share = _checked_share(self.share)
-        tokenize = partial(self._prepare, form=self.format or default_format_of_parts(self.output))
-        parts = prepare_share(self.input, self.output, share, tokenize)
+        tokenize = partial(
+            prepare_one,
+            form=self.format or default_format_of_parts(self.output),
+            choice=Choice(hashes=InputHashes.of_corpus(self.output, is_shared=True)),
+        )
+        parts = prepare_share(self.input, self.output, self.share, tokenize)
         print(f"{self.output}: the {len(parts)} parts of the share {self.share} are ready")
 
+    def _default_bos(self, output: Path) -> Bos:
+        with _as_tokenizer_flag():
+            tokenizer = locate_tokenizer(self.tokenizer, _FLAGS.tokenizer)
+            return default_bos(output, tokenizer, partial(print, file=sys.stderr))
+
     def prepare_site(self, file: Path, overrides: Sequence[str]) -> dict[str, str]:
-        """Make the island's data, and return the digests by path; none if a job has yet to make them."""
+        """Make the island's data, and return the digests by path, except for those that a job has yet to make."""
         # These import HTTP clients and all checks, which the other subcommands do not need.
         from torchtitan_diloco.cli.preflight import island_of
         from torchtitan_diloco.cli.slurm import site_of
         from torchtitan_diloco.data.site.building import Builder
         from torchtitan_diloco.slurm.job import Job
-        from torchtitan_diloco.slurm.preparation import submit_preparation
+        from torchtitan_diloco.slurm.preparation import note_later_failure, submit_preparation
         from torchtitan_diloco.slurm.script import preparation_script, script_paths
         from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
         from torchtitan_diloco.workflows.run.site_data import SiteData
@@ -173,24 +195,39 @@ class Prepare:
         builder = partial(
             Builder, jobs=self.jobs, max_bad_rows=self.max_bad_rows, report=report, watch=_preparing
         )
-        data = SiteData(resolved, island, builder, report)
-        if self.submit and not data.is_ready():
+        data = SiteData(resolved, island, builder, report, self.only)
+
+        def queue_job(group: Group) -> None:
             job = Job.of_island(data.config, load_site(site_of(self.site, file, data.config), file))
             require_expanded(data.config, script_paths(job))
-            data.fetch()
-            arguments = [*overrides, f"--max-bad-rows={self.max_bad_rows}"]
+            data.fetch(group)
+            arguments = [*overrides, f"--only={group}", f"--max-bad-rows={self.max_bad_rows}"]
             arguments += [f"--jobs={self.jobs}"] if self.jobs else []
             render = partial(
                 preparation_script, job, file, arguments, resolved.expanded, resolved.written_paths
             )
-            submit_preparation(job, render, print)
-            return {}
-        digests = data.prepare()
-        for path, digest in digests.items():
-            print(f"{path} is ready; digest {digest[:12]}")
-        if not digests:
+            submit_preparation(job, render, print, group)
+
+        digests: dict[str, str] = {}
+        for group in data.groups:
+            try:
+                if self.submit and not data.is_ready(group):
+                    queue_job(group)
+                    continue
+                ready = data.prepare(group)
+            except UserError as error:
+                if not (self.submit and group == "later"):
+                    raise
+                # `commands.txt` submits the chain only after this command has succeeded.
+                note_later_failure(data.config, error)
+                warn(f"the data for later is not prepared, which does not hold up the training: {error}")
+                continue
+            for path, digest in ready.items():
+                print(f"{path} is ready; digest {digest[:12]}")
+            digests |= ready
+        if not data.config.data.sources:
             print(f"{file} has no [[data.sources]] to prepare")
-        return digests
+        return {path: digests[path] for path in data.config.data.paths if path in digests}
 
     def _island_in(self, run: RunConfig, file: Path) -> int:
         """Return the island that the options or the hostname select. Any will do if all read the same data."""
@@ -213,6 +250,9 @@ class Prepare:
         output: Path,
         check: Callable[[Sequence[FileRecord]], None],
         form: Format | None,
+        *,
+        bos: Bos,
+        choice: Choice = EVERY_FILE,
     ) -> Manifest:
         assert self.seq_len is not None
         with _preparing() as progress:
@@ -227,7 +267,8 @@ class Prepare:
                 settings=_FLAGS,
                 jobs=self.jobs,
                 input_format=form,
-                bos=self.bos,
+                bos=bos,
+                choice=choice,
                 max_bad_rows=self.max_bad_rows,
                 report=lambda message: print(message, file=sys.stderr),
             )
@@ -249,11 +290,18 @@ class Divide:
     """
     output: Annotated[Path, shown_as_output("FOLDER")]
     """The folder to create, which is then the path of the source."""
+    accept: tyro.conf.FlagCreatePairsOff[bool] = False
+    """With --list, take all its files, although they look like several formats, splits, subsets or copies."""
 
     def run(self) -> None:
         if bool(self.input) == bool(self.list):
             raise UserError("--input, --list: give exactly one of them")
-        division = divide_listed(self.list, self.output) if self.list else divide(self.input, self.output)
+        if self.list:
+            division = divide_listed(self.list, self.output, accept=self.accept)
+        elif self.accept:
+            raise UserError("--accept: applies only to --list; give --input a quoted pattern instead")
+        else:
+            division = divide(self.input, self.output)
         print(_division_summary(self.output, division))
 
 
@@ -538,6 +586,15 @@ def _checked_share(share: str) -> str:
     if not is_share(share):
         raise UserError(f"--share: is {share!r}, but a divided corpus needs {SHARE_FORM}")
     return share
+
+
+def _require_same_text(given: str, corpus: Path, *, whole: bool) -> None:
+    """Raise UserError if an input file has changed since its part was made."""
+    if is_divided(corpus) and (names := changes_of(given, corpus, EVERY_FILE, whole=whole).outdated):
+        raise UserError(
+            f"--input: {given} has other contents in {units.first_names(names, NAMED)} than the parts of {corpus} "
+            "were made from; divide it again into another folder, or restore the earlier files"
+        )
 
 
 def _division_summary(path: Path, division: Division) -> str:

@@ -26,8 +26,8 @@ from torchtitan_diloco.observe.reading import current_step, latest_event, read_s
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.slurm import client, queue
 from torchtitan_diloco.slurm.chain import Chain
-from torchtitan_diloco.slurm.job import GAP, PREPARE, Job
-from torchtitan_diloco.slurm.preparation import failure_of, require_no_failure
+from torchtitan_diloco.slurm.job import GAP, PREPARE, PREPARE_LATER, Job
+from torchtitan_diloco.slurm.preparation import failure_of, later_failure_of, require_no_failure
 from torchtitan_diloco.slurm.publishing import choose_publish_options
 from torchtitan_diloco.slurm.queue import match_gap_job, stop_island
 from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
@@ -307,17 +307,19 @@ def of_island(
     folder = run / island_name(island)
     # Most islands have no preparation under way, and need no further call of squeue.
     preparing = queue.preparation_jobs(run, island) if IslandPaths(folder).preparing.exists() else []
+    has_later = IslandPaths(folder).preparing_later.exists()
+    later = queue.preparation_jobs(run, island, ending=PREPARE_LATER) if has_later else []
     if isinstance(command, Status):
-        show(island, folder, [*preparing, *jobs])
-        if failure := failure_of(folder, preparing):
+        show(island, folder, [*preparing, *later, *jobs])
+        for failure in filter(None, [failure_of(folder, preparing), later_failure_of(folder, later)]):
             print(textwrap.indent(failure, "  "))
         return
     is_drain = isinstance(command, Drain)
     # First, so that a job's last report has it.
     record_chain(folder, pending=0, running=0, stopped=[job.number for job in jobs])
     running, waiting = stop_island(run, island, jobs, partial(drain, folder) if is_drain else client.cancel)
-    if preparing:
-        client.cancel(preparing)
+    if preparing or later:
+        client.cancel([*preparing, *later])
         print(f"island {island}: the preparation of its data is cancelled, and `data prepare` resumes it")
     ended = "signalled to drain" if is_drain else "cancelled"
     print(f"island {island}: {running} running {ended}, {waiting} waiting cancelled")
@@ -358,6 +360,8 @@ def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:
         start = f", to start at {job.start}" if job.start[:1].isdigit() else ""
         about = f"{job.why}{start}" if job.state == "PENDING" else f"{job.left} left"
         purpose = " (for gaps)" * job.name.endswith(GAP) + " (prepares the data)" * job.name.endswith(PREPARE)
+        if job.name.endswith(PREPARE_LATER):
+            purpose = " (prepares the data for later)"
         print(f"  job {job.number} {job.state}, {about}{purpose}")
 
 

@@ -2,14 +2,17 @@
 
 import re
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
-from pathlib import PurePosixPath
+from urllib.parse import unquote
+
+from torchtitan_diloco.config.patterns import alternatives, fixed_names
 
 SCHEME = "hf://"
 FORM = "hf://datasets/OWNER/NAME@COMMIT/FILES"
-_ADDRESS = re.compile(r"hf://datasets/(\w[\w.-]*/[\w.-]+)(?:@([^/]+))?(?:/(.*))?")
+_ADDRESS = re.compile(r"hf://datasets/(\w[\w.-]*/[\w.-]+)(?:@(refs/(?:convert|pr)/[^/]+|[^/]+))?(?:/(.*))?")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
-_WILDCARD = re.compile(r"[*?\[]")
+_PARQUET = {"~parquet": "refs/convert/parquet"}
+"""Hugging Face's short name for the branch in which it converts a dataset."""
+_MOST_FOLDERS = 64  # that are listed one by one
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +21,7 @@ class HubFiles:
 
     Attributes:
         revision: A commit, a branch or a tag; "" = the default branch.
-        selection: A file, a folder or a glob pattern; "" = the whole dataset.
+        selection: A file, a folder or a glob pattern, which may have braces; "" = the whole dataset.
     """
 
     repository: str
@@ -29,7 +32,10 @@ class HubFiles:
     def parse(cls, address: str) -> "HubFiles | None":
         """Return None unless the address has the `FORM`, in which the commit and the files may be missing."""
         found = _ADDRESS.fullmatch(address)
-        return cls(found[1], found[2] or "", (found[3] or "").strip("/")) if found else None
+        if not found:
+            return None
+        revision = unquote(found[2] or "")
+        return cls(found[1], _PARQUET.get(revision, revision), (found[3] or "").strip("/"))
 
     def __str__(self) -> str:
         revision = f"@{self.revision}" if self.revision else ""
@@ -41,19 +47,12 @@ class HubFiles:
         return bool(_COMMIT.fullmatch(self.revision))
 
     @property
-    def folder(self) -> str:
-        """The deepest folder that is certain to hold all the files. The last name may be that of a file."""
-        *names, _ = _WILDCARD.split(self.selection)[0].split("/")
-        return "/".join(names)
-
-    def selects(self, name: str) -> bool:
-        """Return whether the selection names this file of the dataset, or a folder above it."""
-        return _matches(PurePosixPath(name).parts, PurePosixPath(self.selection).parts)
-
-
-def _matches(names: tuple[str, ...], patterns: tuple[str, ...]) -> bool:
-    if not patterns:
-        return True
-    if patterns[0] == "**":
-        return any(_matches(names[skipped:], patterns[1:]) for skipped in range(len(names)))
-    return bool(names) and fnmatchcase(names[0], patterns[0]) and _matches(names[1:], patterns[1:])
+    def folders(self) -> list[str]:
+        """The deepest folders that are certain to hold all the files. None of them lies in another."""
+        # The last name may be that of a file.
+        starts = {fixed_names(one.rpartition("/")[0]) for one in alternatives(self.selection)}
+        while len(starts) > _MOST_FOLDERS:
+            depth = max(map(len, starts)) - 1
+            starts = {names[:depth] for names in starts}
+        outermost = (names for names in starts if not any(names[:i] in starts for i in range(len(names))))
+        return sorted(map("/".join, outermost))

@@ -117,6 +117,7 @@ def auto_ending(source: DataSource, tokenizer: str | Path, seq_len: int) -> str:
     """Return the ending of a source's path, which is equal at all sites. Raises UserError without the tokenizer."""
     bos = "tokenizer" if source.bos == "auto" else source.bos  # both prepare the same corpus
     options = [Path(source.prepare_from).name, source.text_key, source.format or "auto", bos]
+    options += sorted(set(source.exclude or ()))
     record = json.dumps([tokenizer_sha256(resolve(tokenizer)), seq_len, *options])
     return f".auto-{hashlib.sha256(record.encode()).hexdigest()[:8]}"
 

@@ -4,7 +4,6 @@ The rules look only at names, sizes and hashes, so that they also hold for files
 path relative to the corpus's folder.
 """
 
-import logging
 import math
 import os
 import re
@@ -18,8 +17,6 @@ from torchtitan_diloco.data.preparing.formats import format_suffix, is_code
 from torchtitan_diloco.data.splits import mixed_splits
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.util.units import first_names
-
-logger = logging.getLogger(__name__)
 
 FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}
 """The name of each format of token files, by the suffix of the file that holds the tokens."""
@@ -44,6 +41,8 @@ _UNFINISHED = re.compile(
     r"|.*\.(bin|idx|ds|npy)\b.*\.(tmp|temp)|.*\.(bin|idx|ds|npy)\.[0-9A-Fa-f]{8}"
     rf"|\.[^_].*{_SHARD}\.[0-9A-Za-z]{{6}}"  # rsync's temporary name
 )
+_COMPRESSED_JSON = re.compile(r"\.json\.(gz|zstd?|bz2|xz|lz4)$")
+"""Dolma and C4 give that ending to JSON lines. A plain .json file beside shards is more often metadata."""
 _LEAST_MERGED = 1 << 20
 """Bytes. Smaller sizes add up by chance too often."""
 _ROUND = 100  # a common divisor of sizes that is no chance
@@ -92,6 +91,12 @@ def names_below(
     return below(folder, "", frozenset())
 
 
+def name_below(root: Path, file: Path) -> str:
+    """Like ``os.path.relpath``, but quick for the usual file whose path begins with that of ``root``."""
+    name = str(file).removeprefix(f"{root}/")
+    return name if name != str(file) else os.path.relpath(file, root)
+
+
 def is_folder(entry: os.DirEntry[str]) -> bool:
     """Like ``is_dir``, but takes a link with the name of a token file for one, which saves a ``stat``."""
     if entry.is_symlink() and entry.name.endswith((*FORMATS, ".idx", ".ds.index", ".ds.metadata", ".csv.gz")):
@@ -127,17 +132,14 @@ def text_files(names: Iterable[str], *, whole: bool = False) -> tuple[list[str],
     return kept, skipped
 
 
-def listed_text(listed: Sequence[str], where: str, remedy: str, *, whole: bool) -> list[str]:
-    """Select the text among files that need not be here. Raises as `require_one_dataset` does."""
-    names, skipped = text_files(listed, whole=whole)
-    if skipped:
-        logger.warning("%s", skipped_note(list(map(Path, skipped))))
+def listed_text(listed: Sequence[str], where: str, *, whole: bool) -> list[str]:
+    """Select the text among files that need not be here. Raises UserError if there is none."""
+    names, _ = text_files(listed, whole=whole)
     # In a folder from ``Dataset.save_to_disk``, that file only lists the shards.
     states = {Path(name).with_name(DATASET_STATE).as_posix() for name in names if name.endswith(".arrow")}
     names = [name for name in names if name not in states]
     if not names:
         raise UserError(f"{where} has no file with text; correct it")
-    require_one_dataset(names, listed, where, remedy, whole=whole)
     return names
 
 
@@ -157,19 +159,19 @@ def require_one_dataset(
     """Raise UserError, which begins with ``where``, unless the ``names`` chosen from those ``found`` form a corpus."""
     if not whole:
         if problem := incomplete(where, filter(is_unfinished, found)):
-            raise UserError(problem)
+            raise UserError(Finding(problem.message, f"{problem.remedy}, or {remedy}"))
         require_one_format(names, where, remedy)
     require_one_split(names, where, remedy, whole=whole)
 
 
 def require_one_format(names: Sequence[str], where: str, remedy: str = BY_PATTERN) -> None:
     """Raise UserError, which begins with ``where``, if the files have several extensions."""
-    by_suffix = {format_suffix(name): name for name in names}
+    by_suffix = {".jsonl" if _COMPRESSED_JSON.search(name) else format_suffix(name): name for name in names}
     kinds = {
         re.sub(r".*\d$", "", suffix): name for suffix, name in by_suffix.items()
     }  # a number is no extension
     if len(kinds) > 1:
-        raise UserError(f"{where} mixes formats ({', '.join(kinds.values())}); {remedy}")
+        raise UserError(Finding(f"{where} mixes formats ({', '.join(kinds.values())})", remedy))
 
 
 def require_one_split(
@@ -188,7 +190,7 @@ def require_one_split(
     for folder, inside in groups.items():
         if examples := mixed_splits(inside, are_tokens=are_tokens, whole=whole):
             shown = ", ".join(folder + name for name in examples)
-            raise UserError(f"{where} mixes training and evaluation splits ({shown}); {remedy}")
+            raise UserError(Finding(f"{where} mixes training and evaluation splits ({shown})", remedy))
 
 
 def is_unfinished(name: str) -> bool:
@@ -197,13 +199,13 @@ def is_unfinished(name: str) -> bool:
     return bool(_UNFINISHED.fullmatch(last)) and is_visible(folder)
 
 
-def incomplete(where: str, unfinished: Iterable[str]) -> str:
+def incomplete(where: str, unfinished: Iterable[str]) -> Finding:
     """Say that a corpus lacks the files for which these stand; "" if there are none."""
     if not (names := sorted(unfinished)):
-        return ""
-    return (
-        f"{where} may lack files, because it has unfinished copies or dead links ({first_names(names, _NAMED)}); "
-        "finish the copy, or remove them"
+        return Finding("")
+    return Finding(
+        f"{where} may lack files, because it has unfinished copies or dead links ({first_names(names, _NAMED)})",
+        "finish the copy, or remove them",
     )
 
 

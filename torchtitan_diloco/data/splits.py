@@ -11,7 +11,7 @@ _PLAIN_SUFFIXES = frozenset({"", ".txt", ".raw", ".tokens"})
 _TEXT_SUFFIXES = _PLAIN_SUFFIXES | RECORD_SUFFIXES | {".json", ".md", ".rst"}
 """Whole files of other types, such as test.py, are not named after splits."""
 
-_TOPIC = re.compile(r"(?<=[a-z][_-])dev(?=/)", re.IGNORECASE)
+_TOPIC = re.compile(r"(?<=[a-z][_-])dev(?=([_-]\w+)?/)", re.IGNORECASE)
 _TRAIN = re.compile(r"(?<![a-z])train(?![a-z])", re.IGNORECASE)
 _SPLIT = re.compile(r"(?<![a-z])(train|test|val|valid|validation|dev)(?![a-z])")
 _WORDS = "(test|val|valid|validation|dev|eval|held_?out|holdout)"
@@ -37,7 +37,7 @@ def mixed_splits(names: Sequence[str], *, are_tokens: bool, whole: bool) -> list
 
 
 def _without_topics(names: Sequence[str]) -> list[str]:
-    """Remove "dev" from folders such as OLMo's ``software_dev``, unless a name has a training split."""
+    """Remove "dev" from folders such as OLMo's ``software_dev-2e12``, unless a name has a training split."""
     if any(map(_TRAIN.search, names)):
         return list(names)
     return [_TOPIC.sub("", name) for name in names]

@@ -34,6 +34,7 @@ logger = logging.getLogger(__name__)
 _STAMP_FORMAT = 1
 _NAMED = 5  # files in one message
 _SETTING = "data.sources.path"
+_BOS_OF = "bos_of_tokenizer"
 SHARED_FOLDER = ".torchtitan_diloco"
 
 _LAYOUT_FORMAT = 1
@@ -193,8 +194,13 @@ class Stamp:
 
 
 def _places(name: Path, shared: Path | None) -> list[Path]:
+    return [*([shared] if shared else []), cached_stamp(name)]
+
+
+def cached_stamp(name: Path) -> Path:
+    """Return the place of a stamp in the user's cache."""
     where = hashlib.sha256(os.fsencode(name.resolve())).hexdigest()[:32]
-    return [*([shared] if shared else []), cache_folder() / f"checked-{where}.json"]
+    return cache_folder() / f"checked-{where}.json"
 
 
 def _store(
@@ -252,7 +258,7 @@ def verify_once(path: str | Path, *, setting: str = _SETTING, force: bool = Fals
 
     def check() -> dict[str, Any]:
         logger.info("reading all of %s to compare it with its manifest", path)
-        return {"digest": verify(path, setting=setting, progress=stamp.progress()).digest}
+        return _verified(verify(path, setting=setting, progress=stamp.progress()))
 
     stamp.get(check, force=force)
     return manifest
@@ -260,7 +266,24 @@ def verify_once(path: str | Path, *, setting: str = _SETTING, force: bool = Fals
 
 def mark_verified(folder: Path, manifest: Manifest) -> None:
     """Stamp a corpus whose manifest was just computed from its files."""
-    _corpus_stamp(folder, manifest, _SETTING).write({"digest": manifest.digest})
+    _corpus_stamp(folder, manifest, _SETTING).write(_verified(manifest))
+
+
+def _verified(manifest: Manifest) -> dict[str, Any]:
+    tokenizer = manifest.tokenizer
+    return {"digest": manifest.digest, _BOS_OF: "" if tokenizer.bos_id is None else tokenizer.sha256}
+
+
+def had_bos(folder: Path, tokenizer_sha256: str) -> bool:
+    """Return whether the corpus that was last verified at this path began its documents with this tokenizer's BOS.
+
+    A stamp in the user's cache outlasts a purge. Those up to 1.0.0 do not say, but BOS was the default then.
+    """
+    for place in _places(folder, beside(folder, "verified")):
+        with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # it is missing or damaged
+            value = json.loads(place.read_bytes())["value"]
+            return "digest" in value and value.get(_BOS_OF, tokenizer_sha256) == tokenizer_sha256
+    return False
 
 
 def source_stamp(corpus: Path, source: Path, files: Sequence[Path]) -> Stamp:

@@ -19,6 +19,8 @@ GAP = "-gap"
 """The gap job's name is that of its chain with this suffix. The job script knows it too."""
 PREPARE = "-prepare"
 """Likewise for the job that prepares the island's data."""
+PREPARE_LATER = "-later" + PREPARE
+"""Likewise for the job that prepares the optional sources, for which no job waits."""
 
 
 @dataclass(frozen=True, slots=True)

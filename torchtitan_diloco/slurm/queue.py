@@ -71,9 +71,9 @@ def by_island(run: Path, jobs: Iterable[Queued]) -> dict[int, list[Queued]]:
     return found
 
 
-def preparation_jobs(run: Path, island: int, cluster: str = "") -> list[Queued]:
+def preparation_jobs(run: Path, island: int, cluster: str = "", ending: str = PREPARE) -> list[Queued]:
     """Return the island's job of `data prepare --submit`, or the tasks of its array. Raises as `jobs_near` does."""
-    name = job_name(run, island) + PREPARE
+    name = job_name(run, island) + ending
     # A completing job may have been replaced, and no chain must wait for its success.
     return [job for job in jobs_near(run, island, cluster) if job.name == name and job.state != "COMPLETING"]
 

@@ -180,6 +180,8 @@ class IslandPaths(_Folder):
     """The jobs after the latest `slurm submit`, `drain` or `cancel`."""
     preparing = Entry("preparing")
     """Exists from `data prepare --submit` until a preparation has succeeded."""
+    preparing_later = Entry("preparing-later")
+    """Likewise for the optional sources, which the island's jobs meanwhile leave to `data prepare`."""
     starts = Entry("starts")
     """The checkpoint at which each job has begun."""
     clusters = Entry("clusters")
@@ -224,6 +226,8 @@ class LogPaths(_Folder):
 
     preparation = Entry("prepare.log")
     """The output of the job of `data prepare --submit`."""
+    later_preparation = Entry("prepare-later.log")
+    """The output of its job for the optional sources."""
     publish_options = Entry("publish-options.json")
     """The options with which this cluster accepts a job that publishes milestones."""
 

@@ -1,20 +1,19 @@
 """`data prepare FILE` makes what one island reads, from a mixture that the file gives once."""
 
 import shutil
-import threading
 import tomllib
 from pathlib import Path
 
 import pytest
-from huggingface_hub import constants
 
-from tests.helpers.hugging_face import COMMIT, Hub, add_tokenizer, downloads, write_texts
+from tests.helpers.hugging_face import COMMIT, add_tokenizer, downloads, serving, write_texts
 from tests.helpers.token_files import documents_of, write_tokens
 from torchtitan_diloco import api
 from torchtitan_diloco.cli import amend, dispatch
 from torchtitan_diloco.config.hub_files import HubFiles
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.config.patterns import Patterns
 from torchtitan_diloco.data.divided.index import load_division
 from torchtitan_diloco.data.reading import samples
 from torchtitan_diloco.data.reading.samples import identities, open_sources
@@ -65,18 +64,8 @@ def hub(tmp_path, monkeypatch):
     write_texts(root / "org/web", "web", ["notes.jsonl", "test/0.jsonl", *(f"train/{n}" for n in FILES)], 80)
     write_texts(tmp_path / "code", "code", FILES, 80, key="content")
     add_tokenizer(root, "org/model")
-    with Hub(root) as server:
-        monkeypatch.setenv("HF_ENDPOINT", server.url)
-        monkeypatch.setenv("HF_HUB_OFFLINE", "0")
-        monkeypatch.setenv("no_proxy", "127.0.0.1")
-        template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, server.url)
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
-        monkeypatch.setattr(constants, "ENDPOINT", server.url)
-        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+    with serving(root, monkeypatch) as server:
         yield server
-        server.shutdown()
 
 
 def edit(old, new):
@@ -259,12 +248,17 @@ def test_without_a_file_the_options_are_needed(command):
         ("a", "a/b/1.txt a/2.txt"),
         ("a/*.txt", "a/2.txt"),
         ("**/[13].*", "a/b/1.txt 3.txt"),
+        ("{a/b,c}/*", "a/b/1.txt"),
+        ("**/{2..3}.txt", "a/2.txt 3.txt"),
     ],
 )
 def test_a_selection_is_a_folder_or_a_pattern(selection, selected):
     files = HubFiles.parse(f"hf://datasets/org/web/{selection}")
-    assert list(filter(files.selects, ["a/b/1.txt", "a/2.txt", "3.txt"])) == selected.split()
-    assert all(name.startswith(files.folder) for name in selected.split())
+    assert (
+        list(filter(Patterns([files.selection]).selects, ["a/b/1.txt", "a/2.txt", "3.txt"]))
+        == selected.split()
+    )
+    assert all(name.startswith(tuple(files.folders)) for name in selected.split())
 
 
 def test_a_saved_configuration_gives_each_island_its_own_share(command):

@@ -216,6 +216,9 @@ def test_a_request_that_waits_at_the_hub_counts_at_the_sites_and_on_its_host(com
 
 def test_a_corpus_may_move_and_may_be_absent(command):
     Path("corpus").rename("moved")
+    assert "does not exist" in command(SUBMIT, code=2)
+    for folder in ("corpus", "later"):  # their copies have begun
+        Path(folder).mkdir()
     assert "another corpus" not in command(SUBMIT)
     edit("data.sources", [{"path": "moved"}])
     assert "cannot be compared" not in command(SUBMIT)
@@ -233,6 +236,7 @@ def test_an_added_table_is_a_later_site(command, words):
     with chdir("../hub/sites/island-2"):
         assert load_config("run.toml").config.semi_sync.num_islands == 2
         shutil.copy("../island-0/island.token", ".")  # the running hub has the tokens of the original folder
+        Path("corpus").mkdir()
         assert "hub" not in command(SUBMIT)
 
 

@@ -33,6 +33,7 @@ API = recorded(RELEASE, "api")
 REMOVED_COMMANDS = {"syncer"}
 """The changelog gives the upgrade step for each."""
 CHANGED_DEFAULTS = {
+    ("data", "prepare", "--bos"),
     ("data", "prepare", "--format"),
     ("run", "", "--drain-limit"),
     ("init", "", "--text"),

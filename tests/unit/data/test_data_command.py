@@ -31,7 +31,7 @@ def test_prepare_verify_and_inspect(
     assert manifest.digest in shown and "301" in shown
 
     assert dispatch(["data", "inspect", str(output)]) == 0
-    assert capsys.readouterr().out.startswith(f"{shown}sample     '<bos> w99 w55 ")
+    assert capsys.readouterr().out.startswith(f"{shown}sample     'w99 w55 ")
     assert dispatch(["data", "verify", str(output)]) == 0
     assert manifest.digest in capsys.readouterr().out
 

@@ -138,7 +138,9 @@ def shards(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 
 def command(inputs: str) -> int:
-    return dispatch(f"data prepare --input {inputs} --tokenizer {TOKENIZER} --seq-len 8 --output out".split())
+    return dispatch(
+        f"data prepare --input {inputs} --tokenizer {TOKENIZER} --seq-len 8 --bos always --output out".split()
+    )
 
 
 @pytest.mark.parametrize(

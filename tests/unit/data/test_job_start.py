@@ -11,9 +11,9 @@ import pytest
 from tests.helpers.megatron import some_documents, write_megatron
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data import stamp
+from torchtitan_diloco.data import input_hashes, stamp
 from torchtitan_diloco.data.corpus import Corpus, map_file
-from torchtitan_diloco.data.preparing import sources, writer
+from torchtitan_diloco.data.preparing import writer
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.samples import is_verified, open_samples
 from torchtitan_diloco.data.tokens import source
@@ -29,7 +29,7 @@ def corpus(text_file: Path, tokenizer_dir: Path, tmp_path: Path) -> Path:
 
 
 def forbid_scans(monkeypatch: pytest.MonkeyPatch) -> None:
-    scans = (stamp, "verify"), (source, "scan"), (sources, "sha256_file"), (Corpus, "_scan")
+    scans = (stamp, "verify"), (source, "scan"), (input_hashes, "sha256_file"), (Corpus, "_scan")
     for owner, name in scans:
         monkeypatch.setattr(owner, name, lambda *_, **__: pytest.fail("the job scanned the data"))
 
@@ -85,6 +85,7 @@ def test_damaged_stamps_are_rewritten(
     corpus: Path, text_file: Path, tokenizer_dir: Path, own_cache: Path
 ) -> None:
     files = [*own_cache.rglob("checked-*"), *(corpus.parent / stamp.SHARED_FOLDER).iterdir()]
+    files = [file for file in files if file.suffix != ".jsonl"]  # the inputs' hashes are only appended to
     before = [file.read_bytes() for file in files]
     for file in files:
         file.write_text("{")

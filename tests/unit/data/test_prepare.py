@@ -22,8 +22,9 @@ import pytest
 
 from tests.helpers.divided_corpora import ensure_prepared
 from tests.helpers.documents import numbered_documents
+from torchtitan_diloco.data import input_hashes
 from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.data.preparing import packing, sources
+from torchtitan_diloco.data.preparing import packing
 from torchtitan_diloco.data.preparing import prepare as prepare_module
 from torchtitan_diloco.data.preparing.prepare import load_manifest, prepare, verify
 from torchtitan_diloco.errors import UserError
@@ -288,7 +289,7 @@ def test_a_source_edited_at_its_size_is_another_and_is_hashed_once(
     made = ensure_prepared(tmp_path / "corpus", str(text_file), tokenizer_dir, SEQ_LEN)
     assert ensure_prepared(tmp_path / "corpus", str(text_file), tokenizer_dir, SEQ_LEN) == made
     with monkeypatch.context() as patch:
-        patch.setattr(sources, "sha256_file", None)  # calling it would fail
+        patch.setattr(input_hashes, "sha256_file", None)  # calling it would fail
         assert ensure_prepared(tmp_path / "corpus", str(text_file), tokenizer_dir, SEQ_LEN) == made
     text_file.write_text(text_file.read_text().replace("w5", "w6", 1))
     os.utime(text_file, ns=(1, 1))

@@ -217,7 +217,7 @@ def test_a_changed_option_is_refused_and_an_unchanged_one_is_ready(share, is_ear
     if share:
         divide("raw", Path("corpus"))
     run({})
-    changes = {"--seq-len": "16", "--bos": "tokenizer", "--text-key": "body", "--format": "lines"}
+    changes = {"--seq-len": "16", "--bos": "always", "--text-key": "body", "--format": "lines"}
     if is_earlier:
         as_before_1_0(Path("corpus"))
     else:

@@ -90,6 +90,7 @@ def test_an_island_that_joins_later_has_a_shortest_job_too(submit, capsys):
     joins += 'training.tokens = "20B"\ndata.sources = [{ path = "data/kjv" }]\n'
     joins += "islands = [{ id = 0 }, { id = 1 }]\n"
     Path("run.toml").write_text(joins)
+    Path("data/kjv").mkdir(parents=True)
     Path("both.toml").write_text(joins.replace("num_islands = 1", "num_islands = 2"))
     assert dispatch(["plan", "both.toml", "--site=bare", f"--wan={ASSUMED_WAN}", "--json"]) == 0
     island = json.loads(capsys.readouterr().out)["islands"][1]

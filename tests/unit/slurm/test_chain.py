@@ -15,6 +15,9 @@ import pytest
 
 from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.data.reading.samples import StandIn, open_sources
 from torchtitan_diloco.slurm import chain, client, queue, queued_scripts, restarts
 from torchtitan_diloco.slurm.publishing import publish_options
 
@@ -165,6 +168,91 @@ def test_the_chain_waits_for_the_preparation_and_stays_back_after_a_failure(slur
     assert "notes is ready" in prepare() and "notes is ready" in prepare("--submit")
     slurm.submit()
     assert "JobId=1 Dependency=singleton" in slurm.updates
+
+
+LATER = """training.seq_len = 16
+data.sources = [
+    { path = "notes", prepare_from = "notes.txt", weight = 1 },
+    { path = "math", prepare_from = "math.jsonl", weight = 0 },
+]
+slurm.nodes"""
+
+
+@pytest.fixture
+def prepare_later(slurm, capsys):
+    """Runs `data prepare` for a file with a source for now and one for later."""
+
+    def prepare(*options, code=0):
+        assert dispatch(["data", "prepare", "run.toml", "--site=bare", "--island=0", *options]) == code
+        return "".join(capsys.readouterr())
+
+    Path("notes.txt").write_text("In the beginning was the word. " * 2000)
+    Path("math.jsonl").write_text('{"text": "One and one are two."}\n' * 2000)
+    edit("slurm.nodes", LATER)
+    return prepare
+
+
+def test_the_chain_waits_only_for_the_data_that_it_needs_now(slurm, prepare_later, capsys):
+    printed = prepare_later("--submit")
+    assert "job 4 prepares the data, and" in printed and "job 5 prepares the data for later" in printed
+    assert "--only=now" in slurm.jobs[4].script and "--only=later" in slurm.jobs[5].script
+    slurm.submit()
+    assert slurm.updates[-1] == "JobId=3 Dependency=afterok:4,singleton"
+
+    prepare_later("--only=now")
+    assert Path("notes").exists() and not Path("math").exists()
+    del slurm.jobs[4], slurm.jobs[5]
+    (FOLDER / "logs/prepare-later.log").write_text("error: the disk is full\n")
+    assert "waits for" not in slurm.submit()
+    assert dispatch(["slurm", "status", "run.toml"]) == 0 and "the disk is full" in capsys.readouterr().out
+    assert "math is ready" in prepare_later("--only=later")
+    assert dispatch(["slurm", "status", "run.toml"]) == 0 and "later" not in capsys.readouterr().out
+
+
+def test_broken_data_for_later_stops_neither_the_commands_nor_a_job(slurm, prepare_later, monkeypatch):
+    sound = Path("math.jsonl").read_text()
+    Path("math.jsonl").write_text(sound.replace("text", "body"))
+    assert "notes is ready" in prepare_later(code=2)
+    assert "does not hold up the training" in prepare_later("--submit")
+    assert "waits for" not in slurm.submit() and list(slurm.jobs) == [1, 2, 3]
+
+    Path("math.jsonl").write_text(sound)
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
+    opened = open_sources(for_island(load_config("run.toml").config, 0))
+    assert len(opened["notes"]) and isinstance(opened["math"], StandIn) and not Path("math").exists()
+
+
+@pytest.mark.parametrize(
+    "phase, tokens, waits", [("", 999, False), ("", 1000, True), ("missing_source", 0, True)]
+)
+def test_the_chain_waits_for_an_optional_source_that_the_run_reads_by_now(
+    slurm, prepare_later, phase, tokens, waits
+):
+    stage = "stages = [{ at_tokens = 1000, weights = { notes = 1, math = 1 } }]"
+    edit("slurm.nodes", f'training.tokens = "1M"\n{stage}\nslurm.nodes')
+    prepare_later("--only=now")
+    (FOLDER / "state.json").write_text(json.dumps({"state": "resume", "step": 5, "phase": phase}))
+    EventLog(0).start().event("budget", tokens=tokens, merged=tokens).write(FOLDER.parent)
+    assert ("makes the chain wait" in prepare_later("--submit")) == waits
+
+
+@pytest.mark.parametrize(
+    "source, begun",
+    [
+        ('path = "data/web"', "data/web/"),
+        ('path = "data/web.bin"', "data/.web.bin.Ab3dE9"),
+        ('path = "data/web/*.bin"', "data/web/"),
+        ('path = "data/web", prepare_from = "raw"', "raw/"),
+    ],
+)
+def test_a_corpus_that_nothing_will_supply_is_refused_until_its_copy_begins(slurm, source, begun):
+    Path("data/other").mkdir(parents=True)
+    edit("slurm.nodes", f"data.sources = [{{ {source} }}]\nslurm.nodes")
+    assert "would fail after its wait" in slurm.submit(code=2)
+    assert "does not exist" in slurm.submit("--dry-run")
+    slurm.submit("--slurm.setup=tar xf corpus.tar data/web.bin data/web/*.bin raw")
+    Path(begun).mkdir() if begun.endswith("/") else Path(begun).touch()
+    slurm.submit()
 
 
 @pytest.mark.parametrize(

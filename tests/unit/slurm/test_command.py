@@ -277,7 +277,7 @@ def test_run_settings_override_variables_of_the_shell(slurm: Call, monkeypatch: 
 def test_data_that_is_not_there_is_reported_before_days_in_a_queue(slurm: Call) -> None:
     arguments = ("submit", "--site", "lumi", "run.toml", "--slurm.account", "p")
     code, _, warned = slurm(*arguments, "--data.sources", '[{"path": "nowhere"}]')
-    assert code == 0 and 'warning: data.sources[0].path: folder "nowhere" does not exist' in warned
+    assert code == 2 and 'data.sources[0].path: folder "nowhere" does not exist' in warned
 
 
 def test_a_site_that_does_not_exist_is_reported_by_preflight_before_the_island(

@@ -77,6 +77,9 @@ class DataSource:
     prepare_from: str = ""
     """The input from which `data prepare FILE`, or else the first job, makes `path`: a file, a folder, a pattern,
     "hf://datasets/OWNER/NAME@COMMIT/FILES" or "bundled:kjv"; "" = `path` must exist."""
+    exclude: list[str] | None = None
+    """Files or folders of `prepare_from` to leave out, as names or patterns. They are relative to a dataset's top folder,
+    or to the local folder before the first wildcard (docs/guides/data.md#leave-out-a-broken-file)."""
     text_key: Annotated[str, KEPT] = "text"
     """The JSON key or table column of `prepare_from` that holds the text."""
     format: Annotated[InputFormat | None, KEPT] = None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from torchtitan_diloco.config import hf_config, hub_files
+from torchtitan_diloco.config import hf_config, hub_files, patterns
 from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.ranges import shards
@@ -564,7 +564,12 @@ def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
 
 def _options_without_input(config: RunConfig) -> Iterator[Broken]:
     # A run folder's config.toml spells out the defaults that its run began with.
-    defaults = {"text_key": ("text",), "format": (None, "auto"), "bos": ("auto", "always")}
+    defaults: dict[str, tuple[object, ...]] = {
+        "exclude": (None, []),
+        "text_key": ("text",),
+        "format": (None, "auto"),
+        "bos": ("auto", "always"),
+    }
     for i, source in enumerate(config.data.sources):
         for name, accepted in defaults.items():
             if not source.prepare_from and getattr(source, name) not in accepted:
@@ -601,6 +606,21 @@ def _unusable_addresses(config: RunConfig) -> Iterator[Broken]:
                 f"must have the form {hub_files.FORM}, so that all sites get the same files; copy the 40 digits of a "
                 "commit from the dataset's history, or let `init --text` find them",
             )
+        for key, given in (
+            ("prepare_from", [files.selection] if files else []),
+            ("exclude", source.exclude or []),
+        ):
+            for pattern in given:
+                try:
+                    patterns.alternatives(pattern)
+                except ValueError as error:
+                    yield (f"data.sources[{i}].{key}",), f"{error}; use a wildcard"
+        for pattern in source.exclude or ():
+            if pattern.strip("./") == "" or pattern.startswith(("/", hub_files.SCHEME)):
+                yield (
+                    (f"data.sources[{i}].exclude",),
+                    f'has "{pattern}"; give each file by its path below the folder or the dataset of prepare_from',
+                )
     if config.model.hf_assets_repo and config.model.hf_assets_path.startswith("bundled:"):
         yield (
             ("model.hf_assets_repo", "model.hf_assets_path"),

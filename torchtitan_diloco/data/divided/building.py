@@ -34,11 +34,13 @@ from torchtitan_diloco.data.divided.parts import (
     require_inputs,
     token_entries,
 )
+from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.manifest import FILE_NAME, Counts, FileRecord
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import default_format
-from torchtitan_diloco.data.preparing.sources import Sources, is_dataset_name, named_files
-from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
+from torchtitan_diloco.data.preparing.sources import EVERY_FILE, Choice, Sources, is_dataset_name
+from torchtitan_diloco.data.stamp import open_corpus, verify_once
+from torchtitan_diloco.data.subsets import overlap
 from torchtitan_diloco.data.tokens.listing import (
     Location,
     companions,
@@ -54,7 +56,8 @@ logger = logging.getLogger(__name__)
 _INPUT, _LIST, _OUTPUT = "--input", "--list", "--output"
 _LINE = re.compile(r"(?:([0-9a-fA-F]{64})[ \t]+)?(\d{1,18})[ \t]+(\S.*)", re.ASCII)
 _LONGEST_LINE = 1 << 13  # characters; Linux allows a path half of that
-_EDIT_LIST = "remove the files that are not for training from the list"
+_ACCEPT = "give --accept if all its files are for training"
+_EDIT_LIST = f"remove the other files from the list, or {_ACCEPT}"
 
 Tokenize = Callable[[Sequence[Path], Path, Callable[[Sequence[FileRecord]], None]], object]
 """Prepares these inputs into this folder, after it has passed their records to the function.
@@ -63,7 +66,14 @@ Without inputs, it only compares its options with the corpus in the folder, as `
 """
 
 
-def divide(given: str, output: Path, form: Format = "auto", *, accepts_copies: bool = False) -> Division:
+def divide(
+    given: str,
+    output: Path,
+    form: Format = "auto",
+    *,
+    accepts_copies: bool = False,
+    choice: Choice = EVERY_FILE,
+) -> Division:
     """Divide a corpus on this machine. All its parts are made at once, unless it is text.
 
     Raises UserError. Equal files are treated as by `prepare`.
@@ -77,14 +87,20 @@ def divide(given: str, output: Path, form: Format = "auto", *, accepts_copies: b
         raise UserError(f"{_OUTPUT}: {output} lies inside the input {given}; give another folder")
     make: Callable[[Sequence[File], Path], None] | None = None
     kind: Kind = "text"
-    if Path(given, FILE_NAME).is_file():
+    is_prepared = Path(given, FILE_NAME).is_file()
+    has_tokens = not is_prepared and is_token_source(given) and not _is_text_pattern(given)
+    if choice.exclude and (is_prepared or has_tokens):
+        raise UserError(
+            f"data.sources.exclude: applies to text, but {given} holds tokens; select its files with a pattern instead"
+        )
+    if is_prepared:
         manifest = verify_once(given, setting=_INPUT)
         files = [
             File(one.name, one.bytes, one.sha256) for one in manifest.files if one.name.endswith(".arrow")
         ]
         kind = "prepared"
         make = partial(_link_prepared, open_corpus(root, setting=_INPUT))
-    elif is_token_source(given) and not _is_text_pattern(given):
+    elif has_tokens:
         source = TokenSource(given, _INPUT)
         scanned = source.verify()
         if suspicions := source.suspicions(scanned):
@@ -96,7 +112,12 @@ def divide(given: str, output: Path, form: Format = "auto", *, accepts_copies: b
         kind = "tokens"
         make = partial(_link_tokens, root)
     else:
-        files = _hashed_text(given, root, output, form)
+        hashes = choice.hashes or InputHashes.of_corpus(output)
+        files = _hashed_text(given, root, form, replace(choice, hashes=hashes))
+        if form != "file":
+            is_accepted = accepts_copies or is_pattern(given) or is_divided(output)
+            names = [file.name for file in files]
+            _check_overlap(names, f"{_INPUT}: {given}", selection.BY_PATTERN, is_accepted=is_accepted)
     # The files of the other kinds have passed their own checks, or the user has accepted them.
     accepts_copies = accepts_copies or kind != "text" or is_pattern(given)
     division = Division.of(files, kind, _INPUT)
@@ -129,56 +150,67 @@ def _is_text_pattern(given: str) -> bool:
     )
 
 
-def _hashed_text(given: str, root: Path, output: Path, form: Format) -> list[File]:
-    progress = Stamp(output / "inputs", []).progress()
-    found = Sources.find([given], "text", _INPUT, form, progress)
-    progress.finish()
+def _hashed_text(given: str, root: Path, form: Format, choice: Choice) -> list[File]:
+    found = Sources.find([given], "text", _INPUT, form, choice)
+    for warning in choice.idle_warnings():
+        logger.warning("%s", warning)
     return [
-        File(os.path.relpath(path, root), record.bytes, record.sha256)
+        File(selection.name_below(root, path), record.bytes, record.sha256)
         for path, record in zip(found.paths, found.records, strict=True)
     ]
 
 
-def unlisted_files(given: str, division: Division, *, whole: bool) -> list[str]:
-    """Return the files of a division's input that its index lacks, or has with another size."""
-    root = Location.of(given).root
-    sizes = {file.name: file.bytes for file in division.files}
-    try:
-        found = named_files([given], _INPUT, whole=whole, checked=False)
-        names = [os.path.relpath(path, root) for _, path in found]
-        if division.kind == "text":
-            return [name for name in names if (root / name).stat().st_size != sizes.get(name)]
-    except (UserError, OSError):  # the input may be deleted once the parts are made
-        return []
-    # Token files are linked into their parts, whose checks show a change.
-    holders = selection.token_files(names) if division.kind == "tokens" else []
-    return [name for name in holders if name not in sizes]
+def _check_overlap(names: Sequence[str], where: str, way_out: str, *, is_accepted: bool) -> None:
+    if (found := overlap(names)) is None:
+        return
+    if not is_accepted:
+        raise selection.CopiedFiles(f"{where}: {found}, or {way_out}")
+    logger.warning("%s: %s", where, found.message)
 
 
-def divide_listed(listing: Path, output: Path) -> Division:
-    """Divide the files in a list, whose lines are "[SHA256] BYTES NAME". Raises UserError."""
-    return divide_named(_read_list(listing), output, _LIST, str(listing), _EDIT_LIST)
+def divide_listed(listing: Path, output: Path, *, accept: bool = False) -> Division:
+    """Divide the files in a list, whose lines are "[SHA256] BYTES NAME". Raises UserError.
+
+    ``accept`` overrules what the names and sizes suggest about formats, splits and copies.
+    """
+    files = _read_list(listing)
+    where = f"{_LIST}: {listing}"
+    names = selection.token_files(filter(selection.is_visible, files))
+    if not names:
+        names = selection.listed_text(list(files), where, whole=False)
+        if skipped := selection.text_files(files)[1]:
+            logger.warning("%s", selection.skipped_note(list(map(Path, skipped))))
+    if not accept:
+        selection.require_one_dataset(names, files, where, _EDIT_LIST)
+    _check_overlap(names, where, _ACCEPT, is_accepted=accept or is_divided(output))
+    return divide_named(files, output, _LIST, where, accepts_copies=accept)
 
 
 def divide_named(
-    files: Mapping[str, File], output: Path, setting: str, origin: str, remedy: str, *, whole: bool = False
+    files: Mapping[str, File],
+    output: Path,
+    setting: str,
+    where: str,
+    *,
+    whole: bool = False,
+    accepts_copies: bool = False,
 ) -> Division:
-    """Divide files that need not be here. Raises UserError, with ``remedy`` if they are not all for training.
+    """Divide files that need not be here, and whose names the caller has checked. Raises UserError.
 
-    With ``whole``, each file is a document.
+    ``where`` begins a message. With ``whole``, each file is a document.
     """
-    where = f"{setting}: {origin}"
+    store = partial(_store, output=output, setting=setting, whole=whole, accepts_copies=accepts_copies)
     tokens = [] if whole else selection.token_files(filter(selection.is_visible, files))
     if not tokens:
-        texts = [files[name] for name in selection.listed_text(list(files), where, remedy, whole=whole)]
-        return _store(Division.of(texts, "text", setting), output, setting, whole=whole)
+        texts = [files[name] for name in selection.listed_text(list(files), where, whole=whole)]
+        return store(Division.of(texts, "text", setting))
     if absent := [name for name in tokens if name not in files]:
         raise UserError(
             f"{where} lacks {first_names(absent, NAMED)}, but has a file that describes it; add the one, or remove the other"
         )
-    selection.require_one_dataset(tokens, files, where, remedy)
+    selection.require_one_format(tokens, where, "leave all but one of them out")
     chosen = [_with_companions(files[name], lambda path: path.as_posix() in files) for name in tokens]
-    return _store(Division.of(chosen, "tokens", setting), output, setting)
+    return store(Division.of(chosen, "tokens", setting))
 
 
 def _read_list(listing: Path) -> dict[str, File]:

@@ -22,6 +22,7 @@ from torchtitan_diloco.data.preparing.formats import (
     HEAD_BYTES,
     READ_ERRORS,
     BadInput,
+    BrokenFile,
     Format,
     OnBadRow,
     decompressed,
@@ -214,7 +215,7 @@ class DocumentReader:
     def _error(self, line: int, problem: str) -> UserError:
         if self._part is not None:
             line += count_lines(self._path, 0, self._part[0])
-        return UserError(f"{self._setting}: {self._path}:{line}: {problem}")
+        return BrokenFile.at(self._path, f"{self._setting}: {self._path}:{line}: {problem}")
 
 
 def count_lines(path: Path, begin: int, end: int) -> int:
@@ -291,9 +292,9 @@ def _table_texts(
                         raise
                     on_bad(row, f"row {row}: not UTF-8 text")
     except UnicodeDecodeError:
-        raise UserError(f"{setting}: {path}, row {row}: not UTF-8 text") from None
+        raise BrokenFile.at(path, f"{setting}: {path}, row {row}: not UTF-8 text") from None
     except (pa.ArrowException, OSError) as error:
-        raise UserError(f"{setting}: {path} is damaged ({error})") from error
+        raise BrokenFile.at(path, f"{setting}: {path} is damaged ({error})") from error
 
 
 def _open_ipc(file: BinaryIO) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
@@ -314,8 +315,10 @@ def _require_text_column(schema: pa.Schema, path: Path, text_key: str, setting: 
         kind = kind.value_type
     if str(kind) not in _TEXT_TYPES:
         columns = ", ".join(f"{field.name} ({field.type})" for field in schema)
-        raise UserError(
-            f"{setting}: {path} has no column {text_key!r} with text (see --text-key); it has {columns}"
+        raise BrokenFile.at(
+            path,
+            f"{setting}: {path} has no column {text_key!r} with text (see --text-key); it has {columns}",
+            may_lack_key=True,
         )
 
 

@@ -11,11 +11,12 @@ import zlib
 from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
-from typing import BinaryIO, Literal, cast
+from typing import BinaryIO, Literal, Self, cast
 
 import pyarrow as pa
 
 from torchtitan_diloco.config.schema.diloco import InputFormat
+from torchtitan_diloco.errors import UserError
 
 Format = InputFormat | Literal["whole-code"]
 """With "whole-code", which users get by naming no format, files of code and Markdown are "file" and the others "auto"."""
@@ -69,6 +70,25 @@ class BadInput(ValueError):
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(problem)
         self.line = line
+
+
+class BrokenFile(UserError):
+    """An input file cannot be read as documents.
+
+    Attributes:
+        path: The file. An error that repeats this one's message has it only in its cause.
+        may_lack_key: Whether a wrong text key would explain the error.
+    """
+
+    path: Path | None = None
+    may_lack_key = False
+
+    @classmethod
+    def at(cls, path: Path, message: str, *, may_lack_key: bool = False) -> Self:
+        error = cls(message)  # an error with other arguments would not survive pickling in a worker
+        error.path = path
+        error.may_lack_key = may_lack_key
+        return error
 
 
 OnBadRow = Callable[[int, str], None]

@@ -10,8 +10,13 @@ from collections.abc import Callable, Iterator
 from itertools import chain
 from pathlib import Path
 
-from torchtitan_diloco.data.preparing.formats import SEPARATOR_LINE, BadInput, OnBadRow, reject_row
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.data.preparing.formats import (
+    SEPARATOR_LINE,
+    BadInput,
+    BrokenFile,
+    OnBadRow,
+    reject_row,
+)
 
 PIECE_CHARACTERS = 1 << 16
 MAX_RECORD = 1 << 28
@@ -35,7 +40,7 @@ class Oversized(str):
     """Stands for a line beyond `MAX_RECORD`, which was not read."""
 
 
-class TooManyBadRows(UserError):
+class TooManyBadRows(BrokenFile):
     """The input has more malformed rows than ``--max-bad-rows``."""
 
 
@@ -59,7 +64,9 @@ class BadRows:
             if self.limit
             else "To skip such rows, run `data prepare` with --max-bad-rows N"
         )
-        raise TooManyBadRows(f"{self._setting}: {path}:{line}: {problem}. {remedy}")
+        raise TooManyBadRows.at(
+            path, f"{self._setting}: {path}:{line}: {problem}. {remedy}", may_lack_key=True
+        )
 
 
 def plain_texts(lines: Iterator[str], *, per_line: bool) -> Iterator[str]:

@@ -20,6 +20,7 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.config.schema.diloco import Bos, InputFormat
 from torchtitan_diloco.config.tokenizer import WITHOUT_BOS, tokenizer_sha256
 from torchtitan_diloco.data.file_progress import FileProgress
+from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.manifest import (
     FILE_NAME,
     FORMAT_VERSION,
@@ -50,6 +51,8 @@ from torchtitan_diloco.data.preparing.packing import Packer, Tokens
 from torchtitan_diloco.data.preparing.parsers import BadRows
 from torchtitan_diloco.data.preparing.parts import Parts, Recipe
 from torchtitan_diloco.data.preparing.sources import (
+    EVERY_FILE,
+    Choice,
     SettingNames,
     Sources,
     is_saved_dataset,
@@ -64,7 +67,8 @@ from torchtitan_diloco.data.preparing.writer import (
     rows_per_block,
 )
 from torchtitan_diloco.data.selection import BY_PATTERN, CopiedFiles, repeats, skipped_note
-from torchtitan_diloco.data.stamp import Stamp, mark_verified, open_corpus, source_stamp, verify_once
+from torchtitan_diloco.data.stamp import mark_verified, open_corpus, source_stamp, verify_once
+from torchtitan_diloco.data.subsets import overlap
 from torchtitan_diloco.data.tokens.reader import vocabulary_of
 from torchtitan_diloco.errors import UserError, os_reason
 from torchtitan_diloco.util.files import appearing_folder, exclusive, publish, remove_leftovers, write_whole
@@ -78,6 +82,7 @@ BATCH_CHARACTERS = 1 << 20
 _FEW_CHUNKS = 4
 _NAMED = 5  # files in one message
 _SETTINGS = "settings.txt"
+_WITHOUT_BOS = " without BOS"
 _WHOLE_CODE = ", with code kept whole"
 """Ends the settings of an unfinished corpus that has the format "whole-code"."""
 
@@ -104,6 +109,7 @@ class _Job:
     report: Callable[[str], None]
     bad_rows: BadRows
     refuses_copies: bool
+    has_checked_names: bool
 
     def files(self) -> list[Chunk]:
         """Return each input file as one chunk."""
@@ -137,6 +143,7 @@ def prepare(
     report: Callable[[str], None] = logger.info,
     max_bad_rows: int = 0,
     bos: Bos = "always",
+    choice: Choice = EVERY_FILE,
     check_inputs: Callable[[Sequence[FileRecord]], None] = lambda records: None,
     accepts_copies: bool = False,
 ) -> Manifest:
@@ -153,6 +160,7 @@ def prepare(
         report: receives messages about detected formats and skipped records.
         max_bad_rows: malformed rows to skip and report, in all files together.
         bos: see ``data.sources.bos``.
+        choice: narrows the inputs.
         check_inputs: receives the inputs' sizes and hashes before anything is tokenised, and may raise.
         accepts_copies: only warn if much of a folder's text is there twice, as is done for patterns and named files.
         progress: called periodically.
@@ -190,8 +198,10 @@ def prepare(
     _require_apart(inputs, target, settings)
     # A missing tokenizer must show before the inputs are hashed, which can take hours.
     tokenizer_sha256(assets.resolve(tokenizer_dir), setting=settings.tokenizer)
-    hashing = Stamp(target / "inputs", []).progress()
-    sources = Sources.find(inputs, text_key, settings.input, input_format or "auto", hashing, checked=is_new)
+    choice = replace(choice, hashes=choice.hashes or InputHashes.of_corpus(target))
+    sources = Sources.find(inputs, text_key, settings.input, input_format or "auto", choice, checked=is_new)
+    for warning in choice.idle_warnings():
+        report(f"warning: {warning}")
     are_folders = all(map(os.path.isdir, inputs)) and len(set(inputs)) == len(inputs)
     job = _Job(
         sources=replace(sources, input_format=input_format or default_format(target, sources.paths)),
@@ -202,6 +212,7 @@ def prepare(
         report=report,
         bad_rows=BadRows(settings.input, max_bad_rows, report),
         refuses_copies=are_folders and not accepts_copies,
+        has_checked_names=choice.names is not None,
     )
     check_inputs(job.sources.records)
     try:
@@ -219,7 +230,6 @@ def prepare(
         ) from error
     except UserError as error:
         raise type(error)(f"{error}{_kept(target)}") from error
-    hashing.finish()
     return manifest
 
 
@@ -235,6 +245,14 @@ def default_format(target: Path, files: Iterable[Path]) -> Format:
     return "whole-code"
 
 
+def began_with_bos(target: Path) -> bool:
+    """Return whether an unfinished corpus keeps the BOS token."""
+    try:
+        return _WITHOUT_BOS not in (_work_folder(target) / _SETTINGS).read_text(errors="replace")
+    except OSError:
+        return False
+
+
 def _work_folder(target: Path) -> Path:
     return target.parent / f".{target.name}.parts"
 
@@ -248,7 +266,7 @@ def _require_same_settings(work: Path, job: _Job, tokenizer: CorpusTokenizer) ->
     """Note the settings of an attempt. Raise UserError if other ones would discard what an earlier attempt has packed."""
     file = work / _SETTINGS
     settings = f"sequence length {job.options.seq_len} and the tokenizer with hash {tokenizer.sha256[:12]}"
-    settings += " without BOS" * tokenizer.omits_bos
+    settings += _WITHOUT_BOS * tokenizer.omits_bos
     settings += _WHOLE_CODE * (job.sources.input_format == "whole-code")
     has_packed = any(journal.stat().st_size for journal in work.glob("packed-*.jsonl"))
     if has_packed and file.exists() and (earlier := file.read_text(errors="replace")) != settings:
@@ -342,10 +360,16 @@ def _output_problem(error: OSError, target: Path, setting: str) -> str:
 
 
 def _check_copies(job: _Job) -> None:
-    if (found := repeats(job.sources.records, whole=job.sources.input_format == "file")) is None:
+    records = job.sources.records
+    whole = job.sources.input_format == "file"
+    subsets = None if whole or job.has_checked_names else overlap([record.name for record in records])
+    if (found := repeats(records, whole=whole) or subsets) is None:
         return
     if found.severity == "error" and job.refuses_copies:
-        raise CopiedFiles(f"{job.settings.input}: {found.message}; remove the copies, or {BY_PATTERN}")
+        remedy = f"{found.remedy if found is subsets else 'remove the copies'}, or {BY_PATTERN}"
+        if job.has_checked_names:  # a deleted download would only be fetched again
+            remedy = "leave the copies out with exclude"
+        raise CopiedFiles(f"{job.settings.input}: {found.message}; {remedy}")
     job.report(f"warning: {found}")
 
 

@@ -3,25 +3,64 @@
 import glob
 import os
 import re
-import stat
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import cached_property, partial
 from pathlib import Path
+from typing import Any
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.config.patterns import Patterns
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data import selection
-from torchtitan_diloco.data.file_progress import FileProgress
-from torchtitan_diloco.data.manifest import DATASET_DICT, DATASET_STATE, FileRecord, Manifest, sha256_file
+from torchtitan_diloco.data.hugging_face import ask, is_network_error
+from torchtitan_diloco.data.input_hashes import InputHashes
+from torchtitan_diloco.data.manifest import DATASET_DICT, DATASET_STATE, FILE_NAME, FileRecord, Manifest
 from torchtitan_diloco.data.preparing.documents import datasets_files
 from torchtitan_diloco.data.preparing.formats import Format, format_suffix, is_binary_file
 from torchtitan_diloco.data.stamp import source_stamp
+from torchtitan_diloco.data.tokens.listing import Location
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.util.files import is_pattern
 
 _DATASET_PREFIX = "hf:"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Choice:
+    """Which files of an input count.
+
+    Attributes:
+        exclude: See ``data.sources.exclude``.
+        names: The files below the input's one folder, in order, if the caller has selected and checked them.
+        hashes: Where their hashes are kept, if not in the corpus's own cache.
+    """
+
+    exclude: tuple[str, ...] = ()
+    names: Sequence[str] | None = None
+    hashes: InputHashes | None = None
+    _matched: set[str] = field(default_factory=set, init=False)
+
+    @cached_property
+    def _patterns(self) -> Patterns:
+        return Patterns(self.exclude)
+
+    def excludes(self, name: str) -> bool:
+        found = self._patterns.selecting(name)
+        self._matched.update(found)
+        return bool(found)
+
+    def idle_warnings(self) -> list[str]:
+        """Name the exclusions that have matched no file so far. That is no error, since a site may delete such a file."""
+        return [
+            f'data.sources.exclude: "{pattern}" matches no file; give its path below the folder of prepare_from'
+            for pattern in self.exclude
+            if pattern not in self._matched
+        ]
+
+
+EVERY_FILE = Choice()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,29 +82,20 @@ class Sources:
         text_key: str,
         setting: str,
         input_format: Format = "auto",
-        progress: FileProgress | None = None,
+        choice: Choice = EVERY_FILE,
         *,
         checked: bool = True,
     ) -> "Sources":
-        """Expand the inputs as `named_files` does, and hash the files that ``progress`` lacks. Raises UserError."""
+        """Expand the inputs as `named_files` does, and hash the files whose hashes are unknown. Raises UserError."""
         if not inputs:
             raise UserError(f"{setting}: no input file given")
         skipped: list[Path] = []
+        whole = input_format == "file"
         named = list(
-            named_files(inputs, setting, whole=input_format == "file", skipped=skipped, checked=checked)
+            named_files(inputs, setting, whole=whole, skipped=skipped, checked=checked, choice=choice)
         )
         paths = [path for _, path in named]
-
-        def hashed(path: Path) -> tuple[int, str]:
-            try:
-                status = path.stat()
-                if not stat.S_ISREG(status.st_mode):
-                    raise UserError(f"{setting}: {path} is not a file")
-                return status.st_size, sha256_file(path)
-            except OSError as error:
-                raise UserError(f"{setting}: cannot read {path}: {error.strerror}") from error
-
-        found = (progress or FileProgress()).map(hashed, paths, lambda path: [path])
+        found = (choice.hashes or InputHashes()).of(paths, setting)
         records = [
             FileRecord(name=name, bytes=size, sha256=sha256)
             for (name, _), (size, sha256) in zip(named, found, strict=True)
@@ -92,6 +122,7 @@ def named_files(
     whole: bool = False,
     skipped: list[Path] | None = None,
     checked: bool = True,
+    choice: Choice = EVERY_FILE,
 ) -> Iterator[tuple[str, Path]]:
     """Expand folders, glob patterns and Hugging Face dataset names, and yield (name in the manifest, path) of every file.
 
@@ -104,10 +135,21 @@ def named_files(
         UserError: An input stands for no files, or fails the checks.
     """
     skipped = [] if skipped is None else skipped
-    listed = partial(_folder_files, setting=setting, whole=whole, skipped=skipped, checked=checked)
     for given in inputs:
         try:
+            root = Location.of(assets.resolve(given)).root if choice.exclude else Path()
+            listed = partial(
+                _folder_files,
+                setting=setting,
+                whole=whole,
+                skipped=skipped,
+                checked=checked and choice.names is None,
+                choice=choice,
+                root=root,
+            )
             files = _expand(given, setting, listed)
+            if choice.exclude and not os.path.isdir(given):
+                files = [one for one in files if not choice.excludes(selection.name_below(root, one[1]))]
             if is_pattern(given):
                 without_text = {
                     file
@@ -121,6 +163,18 @@ def named_files(
         if not files:
             raise UserError(f"{setting}: no data files found at {given}")
         yield from files
+
+
+def first_text_file(given: str, choice: Choice, *, whole: bool) -> Path | None:
+    """Return an input's first file, if it is text on this machine. The preparation reports any other problem."""
+    if is_dataset_name(given) or os.path.exists(Path(given, FILE_NAME)):
+        return None
+    try:
+        files = [file for _, file in named_files([given], "", whole=whole, choice=choice)]
+    except UserError:
+        return None
+    has_tokens = not whole and selection.token_files(file.name for file in files)
+    return files[0] if files[0].is_file() and not has_tokens else None
 
 
 def _expand(given: str | Path, setting: str, listed: Callable[[Path], list[str]]) -> list[tuple[str, Path]]:
@@ -165,11 +219,21 @@ def _is_binary(file: str) -> bool:
     return format_suffix(file) not in (".txt", ".md") and os.path.isfile(file) and is_binary_file(Path(file))
 
 
-def _folder_files(folder: Path, setting: str, whole: bool, skipped: list[Path], checked: bool) -> list[str]:
-    """Return the names of the shards below ``folder`` in order. See `named_files`."""
-    if (saved := _saved_names(folder, setting)) is not None:
-        return saved
-    found = list(selection.names_below(folder, partial(_saved_names, setting=setting)))
+def _folder_files(
+    folder: Path, setting: str, whole: bool, skipped: list[Path], checked: bool, choice: Choice, root: Path
+) -> list[str]:
+    """Return the names of the shards below ``folder`` in order. See `named_files`. Exclusions are relative to ``root``."""
+    prefix = "" if folder == root or not choice.exclude else f"{selection.name_below(root, folder)}/"
+
+    def kept(names: Iterable[str]) -> list[str]:
+        return [name for name in names if not choice.excludes(prefix + name)]
+
+    if choice.names is not None:
+        found = list(choice.names)
+    elif (saved := _saved_names(folder, setting)) is not None:
+        return kept(saved)
+    else:
+        found = kept(selection.names_below(folder, partial(_saved_names, setting=setting)))
     names, media = selection.text_files(found, whole=whole)
     binary = {name for name in names if whole and _is_binary(f"{folder}/{name}")}
     names = [name for name in names if name not in binary]
@@ -197,10 +261,16 @@ def _hub_dataset_files(given: str, setting: str) -> list[Path]:
         raise UserError(f"{setting}: {given} is not of the form hf:NAME[:CONFIG[:SPLIT]]")
     from datasets import load_dataset
 
-    try:
-        dataset = load_dataset(spec[1], spec[2] or None, split=spec[3] or "train")
-    except Exception as error:  # datasets, the hub client and the file readers share no exception class
-        raise UserError(f"{setting}: cannot load the dataset {given}: {error.__cause__ or error}") from error
+    def load() -> Any:
+        try:
+            return load_dataset(spec[1], spec[2] or None, split=spec[3] or "train")
+        except Exception as error:  # datasets, the hub client and the file readers share no exception class
+            if is_network_error(error):
+                raise
+            reason = error.__cause__ or error
+            raise UserError(f"{setting}: cannot load the dataset {given}: {reason}") from error
+
+    dataset = ask(setting, given, load)
     return [Path(file["filename"]) for file in dataset.cache_files]
 
 
@@ -238,12 +308,12 @@ def check_fits(manifest: Manifest, path: str | Path, tokenizer_dir: str | Path, 
         )
 
 
-def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -> None:
+def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str, choice: Choice) -> None:
     """Raise UserError unless the corpus was made from the current ``prepare_from``. A deleted source is accepted.
 
     Hashing is slow, so the hash is cached until the source's size or modification time changes (see ``stamp``).
     """
-    if not _is_same_source(manifest, Path(path), prepare_from):
+    if not _is_same_source(manifest, Path(path), prepare_from, choice):
         made_from = ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources[:3])
         made_from += ", ..." * (len(manifest.sources) > 3)
         raise UserError(
@@ -252,7 +322,7 @@ def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -
         )
 
 
-def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str) -> bool:
+def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str, choice: Choice) -> bool:
     place = assets.resolve(prepare_from)
     if not place.exists() and not glob_matches(place):
         name = _source_name(prepare_from)  # for a folder, the manifest lists its files
@@ -261,7 +331,7 @@ def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str) -> bool
             for record in manifest.sources
         )
     whole = manifest.input_format == "file"
-    given = list(named_files([prepare_from], SettingNames().input, whole=whole, checked=False))
+    given = list(named_files([prepare_from], SettingNames().input, whole=whole, checked=False, choice=choice))
     if [name for name, _ in given] != [record.name for record in manifest.sources]:
         return False
     files = [file for _, file in given]
@@ -270,7 +340,12 @@ def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str) -> bool
         if (found := stamp.read()) is None:
             if [file.stat().st_size for file in files] != [record.bytes for record in manifest.sources]:
                 return False
-            found = stamp.get(lambda: {"sha256": [sha256_file(file) for file in files]})
+            if not all(os.access(file, os.R_OK) for file in files):
+                return True
+            hashes = choice.hashes or InputHashes()
+            found = stamp.get(
+                lambda: {"sha256": [sha256 for _, sha256 in hashes.of(files, SettingNames().input)]}
+            )
     except FileNotFoundError:  # a dead link
         return False
     except PermissionError:

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES, read_config
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.data.hugging_face import ask
+from torchtitan_diloco.errors import UserError
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
@@ -47,13 +48,8 @@ def download(given: str, patterns: list[str], setting: str) -> str:
     """Fetch files of a Hub repository into Hugging Face's cache, and return their folder. Raises UserError."""
     from huggingface_hub import snapshot_download
 
-    try:
-        return str(snapshot_download(given, allow_patterns=patterns))
-    except Exception as error:  # the exception classes depend on the hub client's HTTP library
-        reason = str(error).strip().partition("\n")[0]
-        raise Absent(
-            f"{setting}: {given} is not a folder, and cannot be downloaded from the Hugging Face Hub: {reason}"
-        ) from error
+    subject = f"{given}, which is not a folder,"
+    return str(ask(setting, subject, lambda: snapshot_download(given, allow_patterns=patterns)))
 
 
 def file_versions(folder: Path) -> tuple[tuple[str, int, int, int], ...]:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_record
@@ -20,7 +20,9 @@ from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided, load_di
 from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts, repeats_across_parts
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
 from torchtitan_diloco.data.selection import CopiedFiles
-from torchtitan_diloco.data.site.building import Builder, check_divided_input
+from torchtitan_diloco.data.site.building import Builder
+from torchtitan_diloco.data.site.indexing import check_divided_input
+from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
 from torchtitan_diloco.data.tokens.listing import is_token_source, reads_token_files
 from torchtitan_diloco.data.tokens.reader import TokenCorpus, open_token_corpus
@@ -101,6 +103,7 @@ def _open_optional(config: RunConfig, source: DataSource, recorded: Mapping[str,
     # Another rank must not repeat a preparation that has failed on the first.
     table = source if _is_first_rank() else replace(source, prepare_from="")
     try:
+        _require_not_deferred(config, source)
         return open_optional(config, table, recorded["digest"])
     except UserError as error:
         if _is_first_rank():
@@ -108,6 +111,17 @@ def _open_optional(config: RunConfig, source: DataSource, recorded: Mapping[str,
                 "%s cannot be read, so the island stops once it gets weight: %s", source.path, error
             )
         return StandIn(source.path, recorded["digest"], recorded["sequences"])
+
+
+def _require_not_deferred(config: RunConfig, source: DataSource) -> None:
+    """Keep a job's GPUs from waiting for an optional source that `data prepare` has taken on."""
+    if (
+        "TORCHELASTIC_RUN_ID" not in os.environ
+        or not IslandPaths(island_folder(config)).preparing_later.exists()
+    ):
+        return
+    if is_unprepared(source) or not is_verified(source.path):
+        raise Absent("`data prepare` has not finished it")
 
 
 def open_optional(config: RunConfig, source: DataSource, recorded_digest: str) -> Samples:

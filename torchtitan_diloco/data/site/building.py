@@ -1,35 +1,45 @@
 """Make a source's corpus, or the island's share of it, from ``prepare_from``. `data prepare` and a job both do so here."""
 
+import json
 import logging
 import os
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from torchtitan_diloco.config.hub_files import HubFiles
+from torchtitan_diloco.config.patterns import literal
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.divided.building import (
     default_format_of_parts,
     divide,
     divide_named,
     prepare_share,
-    unlisted_files,
 )
-from torchtitan_diloco.data.divided.index import TooFewFiles, is_divided, load_division, typical_part
-from torchtitan_diloco.data.divided.parts import NAMED
+from torchtitan_diloco.data.divided.index import Division, File, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, FileRecord, load_manifest, missing_corpus_remedy
-from torchtitan_diloco.data.preparing.formats import Format
+from torchtitan_diloco.data.preparing.documents import DocumentReader
+from torchtitan_diloco.data.preparing.formats import BrokenFile, Format
 from torchtitan_diloco.data.preparing.options import check_options
-from torchtitan_diloco.data.preparing.prepare import Progress, is_free, prepare
-from torchtitan_diloco.data.preparing.sources import check_fits, check_same_source
-from torchtitan_diloco.data.selection import BY_PATTERN, listed_text, token_files
-from torchtitan_diloco.data.site.download import SETTING, Report, download_files, stored_listing
-from torchtitan_diloco.data.site.progress import input_of, inputs_of_missing_parts, is_unprepared
-from torchtitan_diloco.errors import Absent, UserError, unwritable
-from torchtitan_diloco.util.files import exclusive, write_whole
-from torchtitan_diloco.util.units import first_names
+from torchtitan_diloco.data.preparing.parsers import BadRows
+from torchtitan_diloco.data.preparing.prepare import Progress, default_format, is_free, prepare
+from torchtitan_diloco.data.preparing.sources import Choice, check_fits, check_same_source, first_text_file
+from torchtitan_diloco.data.selection import name_below
+from torchtitan_diloco.data.site import indexing
+from torchtitan_diloco.data.site.download import Contradicted, Downloads, Report, hashes_in
+from torchtitan_diloco.data.site.listing import PATH, SETTING, Listing, lacks_downloads, repository_of
+from torchtitan_diloco.data.site.origin import Origin, record_origin, recorded_origin
+from torchtitan_diloco.data.site.progress import (
+    download_folder,
+    input_of,
+    inputs_of_missing_parts,
+    is_unprepared,
+)
+from torchtitan_diloco.data.tokens.listing import Location
+from torchtitan_diloco.errors import Absent, UserError, error_chain
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +55,8 @@ class Builder:
     Attributes:
         jobs: Processes that tokenize; None = one per core.
         max_bad_rows: Malformed rows to skip in each corpus or part.
-        accepts_copies: Whether equal input files pass, as they must for a run that has begun.
+        accepts_copies: Whether equal input files and overlapping subsets pass, as they must for a run that has begun.
+        renews: Whether an outdated index that no job has used is replaced.
         watch: Returns a context with the receiver of one corpus's or part's progress.
     """
 
@@ -54,76 +65,158 @@ class Builder:
     jobs: int | None = None
     max_bad_rows: int = 0
     accepts_copies: bool = False
+    renews: bool = False
     report: Report = logger.info
     watch: Callable[[], Watcher] = nullcontext
 
+    def is_pending(self, source: DataSource) -> bool:
+        """Return whether `build` has anything to make."""
+        return is_unprepared(source) or self._is_renewed(source)
+
     def fetch(self, source: DataSource) -> None:
-        """Download the inputs of all that is yet to be prepared. Nothing else needs a connection."""
+        """Download the inputs of all that is yet to be prepared, and try the first one. Nothing else needs a connection."""
+        is_renewed = self._is_renewed(source)
+        if not is_renewed:
+            _require_same_input(source)
         self._require_same_options(source)
-        files = HubFiles.parse(source.prepare_from)
-        if files is None or not is_unprepared(source):
+        if not (is_renewed or is_unprepared(source)):
             return
-        folder = Path(input_of(source))
-        _create(folder.parent)
-        with exclusive(folder):
-            listed = {file.name: file for file in stored_listing(files, folder)}
-            whole = source.format == "file"
-            where = f"{SETTING}: {files}"
-            if source.has_parts:
-                arguments = listed, Path(source.path), SETTING, str(files), BY_PATTERN
-                _ensure_index(source, partial(divide_named, *arguments, whole=whole))
-                names = [name for file in inputs_of_missing_parts(source) for name in file.names]
-            elif token_files(listed) and not whole:
-                raise UserError(
-                    f"{where} has token files; set divided = true, or download them and give their folder as path"
-                )
-            else:
-                names = listed_text(list(listed), where, BY_PATTERN, whole=whole)
-                _record_origin(source)
-            if foreign := [name for name in names if name not in listed]:
-                raise UserError(
-                    f"{where} lacks {foreign[0]}, which the index in {source.path} has; remove that corpus "
-                    "or give another path"
-                )
-            download_files(files, [listed[name] for name in names], folder, self.report)
+        with _in_terms_of(source):
+            if address := HubFiles.parse(source.prepare_from):
+                self._download(source, address)
+            elif not is_divided(source.path):
+                whole = source.format == "file"
+                if first := first_text_file(source.prepare_from, indexing.local_choice(source), whole=whole):
+                    self._try_reading(source, first)
 
     def build(self, source: DataSource) -> None:
         """Make what is missing, and refuse a corpus that was made from another input or with other options."""
         self.fetch(source)
-        is_missing = is_unprepared(source)
         if source.has_parts:
-            if is_missing:
+            if self.is_pending(source):
                 self.ensure_index(source)
                 self._prepare_parts(source)
             return
-        if is_missing and is_free(Path(source.path)):
-            self._tokenize(source, [input_of(source)], Path(source.path), source.format)
+        if is_unprepared(source) and is_free(Path(source.path)):
+            self._prepare_whole(source)
         self._require_corpus(source.path)
         manifest = load_manifest(source.path)
         check_fits(manifest, source.path, self.tokenizer, self.seq_len)
         if source.prepare_from and not HubFiles.parse(source.prepare_from):  # `fetch` compares a download
-            check_same_source(manifest, source.path, source.prepare_from)
+            check_same_source(manifest, source.path, source.prepare_from, indexing.local_choice(source))
             check_options(manifest, source, self.tokenizer)
 
     def ensure_index(self, source: DataSource) -> None:
         """Divide a source's input, unless its path has an index. Equal inputs give equal indexes at all sites.
 
-        Call `fetch` first.
+        Call `fetch` first, which does so for a dataset on the Hub.
         """
-        arguments = input_of(source), Path(source.path), source.format or "auto"
-        _ensure_index(source, partial(divide, *arguments, accepts_copies=self.accepts_copies))
+        if HubFiles.parse(source.prepare_from):
+            return
+        write_index = partial(
+            divide,
+            source.prepare_from,
+            form=source.format or "auto",
+            accepts_copies=self.accepts_copies,
+            choice=indexing.local_choice(source),
+        )
+        with _in_terms_of(source):
+            indexing.ensure_index(source, write_index, renews=partial(self._is_renewed, source))
+
+    def _is_renewed(self, source: DataSource) -> bool:
+        return self.renews and indexing.is_outdated(source)
+
+    def _download(self, source: DataSource, address: HubFiles) -> None:
+        downloads = Downloads(repository_of(address), download_folder(source, address), PATH, self.report)
+        # The download of another selection, such as one for a later stage, may hold the lock for days.
+        if downloads.is_busy() and not (lacks_downloads(source) or self._is_renewed(source)):
+            return
+        with downloads.locked():
+            if not self.is_pending(source):  # another process has held the lock
+                return
+            listing = Listing.stored(source, address) or Listing.fetch(source, address)
+            # Either the transfer or the stored list is wrong, so both are repeated.
+            with suppress(Contradicted):
+                self._download_listed(listing, downloads)
+                return
+            self._download_listed(Listing.fetch(source, address), downloads)
+
+    def _download_listed(self, listing: Listing, downloads: Downloads) -> None:
+        source = listing.source
+        if source.has_parts:
+            wanted = self._files_of_share(listing)
+        else:
+            listing.require_one_corpus(accepts_copies=self.accepts_copies)
+            wanted = [listing.files[name] for name in listing.texts()]
+            record_origin(source)
+        missing = downloads.lacking(wanted)
+        is_text = not source.has_parts or load_division(source.path).kind == "text"
+        # A wrong text_key must show before terabytes arrive, also when the command is repeated.
+        check_first = partial(self._try_reading, source) if is_text and missing else None
+        if check_first and missing[0] != wanted[0]:
+            check_first(listing.folder / wanted[0].name)
+            check_first = None
+        downloads.fetch(missing, check_first)
+
+    def _files_of_share(self, listing: Listing) -> list[File]:
+        source = listing.source
+
+        def write_index(output: Path) -> Division:
+            listing.require_one_corpus(accepts_copies=self.accepts_copies)
+            whole = source.format == "file"
+            return divide_named(
+                listing.files, output, SETTING, listing.where, whole=whole, accepts_copies=self.accepts_copies
+            )
+
+        indexing.ensure_index(source, write_index, renews=partial(self._is_renewed, source))
+        indexed = inputs_of_missing_parts(source)
+        for file in indexed:
+            is_listed = all(name in listing.files for name in file.names)
+            if not is_listed or file.contradicts(listing.files[file.name]):
+                raise UserError(
+                    f"{listing.where} lacks the {file.name} that the index in {source.path} has; remove that corpus "
+                    "or give another path"
+                )
+        return [listing.files[name] for file in indexed for name in file.names]
+
+    def _try_reading(self, source: DataSource, file: Path) -> None:
+        """Read a file's first document."""
+        form = source.format or default_format(Path(source.path), [file])
+        on_bad = partial(BadRows(SETTING, self.max_bad_rows).add, file)
+        reader = DocumentReader(
+            file, text_key=source.text_key, setting=SETTING, input_format=form, on_bad=on_bad
+        )
+        try:
+            with reader:
+                next(reader.pieces(), None)
+        except BrokenFile as error:
+            if error.may_lack_key:  # so would the other files, and excluding this one is no remedy
+                error.path = None
+            raise
+
+    def _prepare_whole(self, source: DataSource) -> None:
+        choice = _choice_of(source)
+        if address := HubFiles.parse(source.prepare_from):
+            listing = Listing.stored(source, address) or Listing.fetch(source, address)
+            choice = replace(choice, names=listing.texts())
+        elif source.exclude or recorded_origin(source):
+            record_origin(source)
+        with _in_terms_of(source):
+            self._tokenize(source, [input_of(source)], Path(source.path), source.format, choice)
 
     def _prepare_parts(self, source: DataSource) -> None:
         output = Path(source.path)
         form = source.format or default_format_of_parts(output)
+        choice = Choice(hashes=_choice_of(source).hashes)  # the index has selected the files
 
         def tokenize(
             inputs: Sequence[Path], part: Path, check: Callable[[Sequence[FileRecord]], None]
         ) -> None:
             if not part.exists():  # another process may have made it meanwhile
-                self._tokenize(source, inputs, part, form, check)
+                self._tokenize(source, inputs, part, form, choice, check)
 
-        prepare_share([input_of(source)], output, source.share, tokenize)
+        with _in_terms_of(source):
+            prepare_share([input_of(source)], output, source.share, tokenize)
 
     def _tokenize(
         self,
@@ -131,6 +224,7 @@ class Builder:
         inputs: Sequence[str | Path],
         output: Path,
         form: Format | None,
+        choice: Choice,
         check: Callable[[Sequence[FileRecord]], None] = lambda records: None,
     ) -> None:
         self.report(f"preparing {output}")
@@ -143,6 +237,7 @@ class Builder:
                 text_key=source.text_key,
                 input_format=form,
                 bos=source.bos,
+                choice=choice,
                 check_inputs=check,
                 jobs=self.jobs,
                 max_bad_rows=self.max_bad_rows,
@@ -166,77 +261,69 @@ class Builder:
     def _require_same_options(self, source: DataSource) -> None:
         """Compare a divided or downloaded corpus with its table. `build` does so for the others."""
         is_compared_here = source.has_parts or HubFiles.parse(source.prepare_from)
-        if not (source.prepare_from and is_compared_here):
-            return
         common = typical_part(source.path)
-        has_manifest = os.path.exists(Path(common, FILE_NAME))
-        origin = _origin_file(source)
-        if (has_manifest or is_divided(source.path)) and origin.exists():
-            earlier = os.fsdecode(origin.read_bytes())
-            if earlier != _input_name(source):
-                raise UserError(
-                    f"{SETTING}: the corpus {source.path} was made from {earlier}, not from {source.prepare_from}; "
-                    "remove the corpus or give another path"
-                )
-        if has_manifest:
+        if source.prepare_from and is_compared_here and os.path.exists(Path(common, FILE_NAME)):
             manifest = load_manifest(common)
             check_fits(manifest, source.path, self.tokenizer, self.seq_len)
             check_options(manifest, source, self.tokenizer)
 
 
-def check_divided_input(source: DataSource, *, is_new_run: bool) -> None:
-    """Warn of files that the index of a divided source lacks, or raise UserError if it is not too late to divide again.
+def _choice_of(source: DataSource) -> Choice:
+    if address := HubFiles.parse(source.prepare_from):
+        return Choice(hashes=hashes_in(download_folder(source, address)))
+    return indexing.local_choice(source)
 
-    Absent files are fine, because a site needs only those of the parts that it has yet to make.
-    """
-    if not (source.prepare_from and is_divided(source.path)) or HubFiles.parse(source.prepare_from):
+
+def _require_same_input(source: DataSource) -> None:
+    """Compare the table with the corpus's origin. A copy has none, but must not hold an excluded file."""
+    has_index = is_divided(source.path)
+    if not (source.prepare_from and (has_index or os.path.exists(Path(source.path, FILE_NAME)))):
         return
-    names = unlisted_files(source.prepare_from, load_division(source.path), whole=source.format == "file")
-    if not names:
-        return
-    problem = (
-        f"{SETTING}: {source.prepare_from} has new or changed files ({first_names(names, NAMED)}), which the "
-        f"divided corpus {source.path} lacks"
-    )
-    # An index from elsewhere may leave files out on purpose.
-    if is_new_run and _origin_file(source).exists():
-        raise UserError(f"{problem}; give the source another path at every site, or move those files away")
-    logger.warning("%s; to train on them, make them a source of their own", problem)
+    wanted = Origin.of(source)
+    origin = recorded_origin(source)
+    remedy = "remove the corpus or give another path"
+    if origin is None:
+        if source.exclude and (name := _excluded_input(source)):
+            raise UserError(f"data.sources.exclude: the corpus {source.path} was made with {name}; {remedy}")
+    elif origin.input != wanted.input and (source.has_parts or HubFiles.parse(source.prepare_from)):
+        raise UserError(
+            f"{SETTING}: the corpus {source.path} was made from {origin.input}, not from {source.prepare_from}; {remedy}"
+        )
+    elif origin.exclude != wanted.exclude:
+        raise UserError(
+            f"data.sources.exclude: the corpus {source.path} was made with exclude = {_shown(origin.exclude)}; "
+            f"restore that, or {remedy}"
+        )
 
 
-def _input_name(source: DataSource) -> str:
-    """A folder may move, but another address on the Hub has other files."""
-    return str(HubFiles.parse(source.prepare_from) or Path(source.prepare_from).name)
+def _excluded_input(source: DataSource) -> str:
+    """Return an input file of the corpus that the table excludes, or ""."""
+    if is_divided(source.path):
+        names = [file.name for file in load_division(source.path).files]
+    else:  # a manifest has the name of the input's folder before each file's
+        names = [record.name.split("/", 1)[-1] for record in load_manifest(source.path).sources]
+    return next(filter(Choice(exclude=tuple(source.exclude or ())).excludes, names), "")
 
 
-def _origin_file(source: DataSource) -> Path:
-    """Return the file with the `_input_name` of a corpus that this site has made. A copied corpus has none."""
-    corpus = Path(source.path)
-    return corpus.parent / f".{corpus.name}.prepare_from"
-
-
-def _record_origin(source: DataSource) -> None:
+@contextmanager
+def _in_terms_of(source: DataSource) -> Iterator[None]:
+    """Name the keys of the source's table where an error names options, and say how to exclude a broken file."""
     try:
-        write_whole(_origin_file(source), [os.fsencode(_input_name(source))])
-    except OSError as error:
-        raise unwritable(_origin_file(source), error) from None
+        yield
+    except UserError as error:
+        message = str(error).replace("--text-key", "text_key").replace("--input:", f"{SETTING}:")
+        message = re.sub(r"--format ([\w-]+)", r'format = "\1"', message)
+        broken = next(
+            (one.path for one in error_chain(error) if isinstance(one, BrokenFile) and one.path), None
+        )
+        place = Location.of(input_of(source))
+        if broken and not place.is_single and broken.is_relative_to(place.root):
+            excluded = [*(source.exclude or ()), literal(name_below(place.root, broken))]
+            message += f"\nTo leave the file out, give the source at every site: exclude = {_shown(excluded)}"
+        if message == str(error):
+            raise
+        raise type(error)(message) from error
 
 
-def _ensure_index(source: DataSource, write_index: Callable[[], object]) -> None:
-    output = Path(source.path)
-    _create(output.parent)
-    with exclusive(output):
-        if is_divided(output):
-            return
-        try:
-            write_index()
-        except TooFewFiles as error:
-            raise UserError(f"{source.path}: {error}, without divided = true") from error
-        _record_origin(source)
-
-
-def _create(folder: Path) -> None:
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise unwritable(folder, error) from None
+def _shown(patterns: Sequence[str]) -> str:
+    return json.dumps(patterns, ensure_ascii=False)

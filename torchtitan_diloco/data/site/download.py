@@ -1,160 +1,176 @@
-"""Download what a site needs from the Hugging Face Hub: its own files of a dataset, and a model's assets."""
+"""Bring files of a repository on the Hugging Face Hub into a folder, where each appears only once it is whole and sound."""
 
-import os
+import json
+import shutil
+import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
-from functools import partial
+from contextlib import contextmanager, suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
-import msgspec
-
-from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.hub_files import HubFiles
-from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stored_defaults import resumed_record
-from torchtitan_diloco.config.tokenizer import VOCABULARY_FILES
-from torchtitan_diloco.data.divided.index import File, is_inside
+from torchtitan_diloco.data.divided.index import File
+from torchtitan_diloco.data.hugging_face import Repository, ask
+from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.manifest import sha256_file
-from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS
-from torchtitan_diloco.data.selection import is_visible
-from torchtitan_diloco.errors import Absent, UserError, unwritable
-from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.errors import Absent, UserError, writing_to
+from torchtitan_diloco.util.files import Lines, exclusive, lock_file, process_name
 from torchtitan_diloco.util.units import size
 
-SETTING = "data.sources.prepare_from"
 STREAMS = 4
 """Files that are downloaded at a time."""
-_LISTING = ".files.json"
-"""In a folder of downloads, all the files that its address selects. With it, a job needs no connection."""
-_UNFINISHED = ".unfinished-download"
-_WEIGHTS = "model*.safetensors*"
+UNFINISHED = ".unfinished-download"
+"""The folder of the transfers that are under way."""
+_LOCKED = "download"
+_HASHES = ".hashes.jsonl"
+_RECEIVED = ".received.jsonl"
+"""The name and the hash, at its download, of each file for which the Hub lists no hash."""
 
 Report = Callable[[str], None]
 
 
-def pinned(files: HubFiles, setting: str) -> HubFiles:
-    """Return the address with the commit that its revision has now. Raises UserError."""
-    if files.is_pinned:
-        return files
-    from huggingface_hub import HfApi
-
-    with _asking_hub(setting, str(files)):
-        commit = HfApi().dataset_info(files.repository, revision=files.revision or None).sha
-    return replace(files, revision=str(commit))
+class Contradicted(Absent):
+    """A download differs from the Hub's list of files."""
 
 
-def listed_files(files: HubFiles, setting: str) -> list[File]:
-    """Ask the Hub for the selected files, in the order of their names. Raises UserError if there are none."""
-    from huggingface_hub import HfApi
-    from huggingface_hub.hf_api import RepoFile
+def hashes_in(folder: Path) -> InputHashes:
+    """Return the cache of the hashes in a folder of downloads."""
+    return InputHashes(folder / _HASHES)
 
-    with _asking_hub(setting, str(files)):
-        tree = HfApi().list_repo_tree(
-            files.repository,
-            files.folder or None,
-            recursive=True,
-            revision=files.revision,
-            repo_type="dataset",
+
+class Downloads:
+    """The files of one commit in a ``folder``, which the ``setting`` places. The methods raise UserError."""
+
+    def __init__(self, repository: Repository, folder: Path, setting: str, report: Report) -> None:
+        self._repository = repository
+        self._folder = folder
+        self._setting = setting
+        self._report = report
+        self._hashes = hashes_in(folder)
+        self._staging = folder / UNFINISHED / process_name()
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the folder's lock, and remove the partial files of this process and of killed ones. `fetch` needs that."""
+        with writing_to(self._folder, self._setting):
+            self._folder.mkdir(parents=True, exist_ok=True)
+            # The folder above a model's may be read-only.
+            with exclusive(self._folder / _LOCKED) as is_locked:
+                partial_files = self._staging.parent if is_locked else self._staging
+                shutil.rmtree(partial_files, ignore_errors=True)
+                try:
+                    yield
+                finally:
+                    shutil.rmtree(partial_files, ignore_errors=True)
+
+    def is_busy(self) -> bool:
+        """Return whether `locked` would have to wait."""
+        try:
+            with open(self._folder / f".{_LOCKED}.lock", "r+b") as lock:
+                lock_file(lock.fileno(), wait=False)
+        except OSError as error:  # the file exists only while a process holds the lock, or after a kill
+            return isinstance(error, BlockingIOError)
+        return False
+
+    def lacking(self, wanted: Sequence[File]) -> list[File]:
+        """Return the files that are absent, or differ from what the Hub has sent."""
+        here = [file for file in wanted if has_size(self._folder / file.name, file.bytes)]
+        hashes = self._hashes.of([self._folder / file.name for file in here], self._setting)
+        received = self._received()
+        sound = {
+            file.name
+            for file, (_, sha256) in zip(here, hashes, strict=True)
+            if sha256 == (file.sha256 or received.get(file.name, sha256))
+        }
+        return [file for file in wanted if file.name not in sound]
+
+    def fetch(self, missing: Sequence[File], check_first: Callable[[Path], None] | None = None) -> None:
+        """Download files. ``check_first`` receives the first one before the others begin."""
+        if not missing:
+            return
+        self._report(
+            f"downloading {len(missing)} file(s) of {size(sum(file.bytes for file in missing))} to {self._folder}"
         )
-        entries = [entry for entry in tree if isinstance(entry, RepoFile) and files.selects(entry.path)]
-    found = [File(entry.path, entry.size, entry.lfs.sha256 if entry.lfs else "") for entry in entries]
-    found = [file for file in found if is_inside(file.name) and is_visible(file.name)]
-    if not found:
-        raise UserError(f"{setting}: {files} selects no file; correct the folder or the pattern at its end")
-    return sorted(found, key=lambda file: file.name)
+        for count, file in enumerate(self._transfers(missing, check_first), 1):
+            self._report(f"downloaded {file.name} ({count} of {len(missing)})")
 
+    def _transfers(
+        self, missing: Sequence[File], check_first: Callable[[Path], None] | None
+    ) -> Iterator[File]:
+        """Yield each file that has arrived. After an error, no transfer begins, and those under way end first."""
+        if check_first:
+            first, *missing = missing
+            self._download(first)
+            yield first
+            check_first(self._folder / first.name)
+        is_stopping = threading.Event()
 
-def stored_listing(files: HubFiles, folder: Path) -> list[File]:
-    """Like `listed_files`, but ask only once for this folder of downloads."""
-    listing = folder / _LISTING
-    try:
-        return msgspec.json.decode(listing.read_bytes(), type=list[File])
-    except (OSError, msgspec.DecodeError):  # it is absent or damaged, so ask again
-        listed = listed_files(files, SETTING)
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        write_whole(listing, [msgspec.json.encode(listed)])
-    except OSError as error:
-        raise unwritable(folder, error) from None
-    return listed
+        def transfer(file: File) -> File | Exception | None:
+            if is_stopping.is_set():
+                return None
+            try:
+                self._download(file)
+            except (UserError, OSError) as error:
+                is_stopping.set()
+                return error
+            return file
 
+        errors = []
+        try:
+            with ThreadPool(STREAMS) as pool:  # its threads do not delay an interrupt
+                for outcome in pool.imap_unordered(transfer, missing):
+                    if isinstance(outcome, Exception):
+                        errors.append(outcome)
+                    elif outcome is not None:
+                        yield outcome
+        finally:
+            is_stopping.set()
+        if errors:
+            raise errors[0]
 
-def download_files(files: HubFiles, wanted: Sequence[File], folder: Path, report: Report) -> None:
-    """Download those of the ``wanted`` files that the folder lacks. Raises UserError."""
-    missing = [file for file in wanted if not _has_size(folder / file.name, file.bytes)]
-    if not missing:
-        return
-    report(f"downloading {len(missing)} file(s) of {size(sum(file.bytes for file in missing))} to {folder}")
-    with ThreadPool(STREAMS) as pool:  # its threads do not delay an interrupt
-        downloaded = pool.imap_unordered(partial(_download_file, files, folder), missing)
-        for count, name in enumerate(downloaded, 1):
-            report(f"downloaded {name} ({count} of {len(missing)})")
+    def _download(self, file: File) -> None:
+        from huggingface_hub import hf_hub_download
 
-
-def _has_size(path: Path, expected: int) -> bool:
-    return path.is_file() and path.stat().st_size == expected
-
-
-def _download_file(files: HubFiles, folder: Path, file: File) -> str:
-    """A file gets its name only after its check, so the size of a file tells that it is sound."""
-    from huggingface_hub import hf_hub_download
-
-    staging = folder / _UNFINISHED
-    with _asking_hub(SETTING, f"{file.name} of {files.repository}"):
-        hf_hub_download(
-            files.repository, file.name, repo_type="dataset", revision=files.revision, local_dir=staging
+        repository = self._repository
+        ask(
+            repository.setting,
+            f"{file.name} of {repository.name}",
+            lambda: hf_hub_download(
+                repository.name,
+                file.name,
+                repo_type=repository.kind,
+                revision=repository.revision,
+                local_dir=self._staging,
+            ),
+            is_patient=repository.is_patient,
         )
-    staged = staging / file.name
-    if not _has_size(staged, file.bytes) or (file.sha256 and sha256_file(staged) != file.sha256):
-        staged.unlink()
-        raise Absent(
-            f"{SETTING}: the download of {file.name} differs from the Hub's list; repeat the command"
-        )
-    (folder / file.name).parent.mkdir(parents=True, exist_ok=True)
-    staged.replace(folder / file.name)
-    return file.name
+        staged = self._staging / file.name
+        sha256 = sha256_file(staged)
+        if file.contradicts(File(file.name, staged.stat().st_size, sha256)):
+            staged.unlink()
+            raise Contradicted(
+                f"{repository.setting}: the download of {file.name} differs from the Hub's list; repeat the command, "
+                "and check any proxy or mirror on the way"
+            )
+        if not file.sha256:
+            with Lines(self._folder / _RECEIVED) as lines:
+                lines.write(json.dumps([file.name, sha256]) + "\n")
+        target = self._folder / file.name
+        target.parent.mkdir(parents=True, exist_ok=True)
+        staged.replace(target)
+        self._hashes.add(target, sha256)
+
+    def _received(self) -> dict[str, str]:
+        received = {}
+        with suppress(OSError), open(self._folder / _RECEIVED, errors="replace") as lines:
+            for line in lines:
+                with suppress(ValueError, TypeError):  # a kill may have cut the line off
+                    name, sha256 = json.loads(line)
+                    received[name] = sha256
+        return received
 
 
-def download_assets(config: RunConfig, report: Report) -> None:
-    """Fill ``model.hf_assets_path`` from ``model.hf_assets_repo``, unless it has all that is needed. Raises UserError."""
-    repository, _, revision = config.model.hf_assets_repo.partition("@")
-    folder = Path(config.model.hf_assets_path)
-    if not repository:
-        return
-    patterns = [*ASSETS, hf_config.FILE]
-    is_whole = any((folder / name).exists() for name in VOCABULARY_FILES)
-    if config.checkpoint.initial_load_in_hf and _starts_from(config, folder):
-        patterns.append(_WEIGHTS)
-        is_whole = is_whole and any(folder.glob(_WEIGHTS))
-    unfinished = folder / _UNFINISHED
-    if is_whole and not unfinished.exists():
-        return
-    from huggingface_hub import HfApi, snapshot_download
-
-    report(f"downloading {repository} to {folder}")
-    with _asking_hub("model.hf_assets_repo", repository):
-        # Without a connection, `snapshot_download` would accept whatever the folder holds.
-        commit = HfApi().model_info(repository, revision=revision or None).sha
-        folder.mkdir(parents=True, exist_ok=True)
-        unfinished.touch()
-        snapshot_download(repository, revision=commit, allow_patterns=patterns, local_dir=folder)
-        unfinished.unlink(missing_ok=True)
-
-
-def _starts_from(config: RunConfig, folder: Path) -> bool:
-    weights = config.checkpoint.initial_load_path or folder
-    return os.path.abspath(weights) == os.path.abspath(folder) and resumed_record(config) is None
-
-
-@contextmanager
-def _asking_hub(setting: str, subject: str) -> Iterator[None]:
+def has_size(path: Path, expected: int) -> bool:
     try:
-        yield
-    except Exception as error:  # the exception classes depend on the hub client's HTTP library
-        reason = " ".join(str(error).split())[:400]
-        raise Absent(
-            f"{setting}: cannot fetch {subject} from the Hugging Face Hub ({reason}); check the name, and repeat the "
-            "command on a machine that reaches the Hub, such as a login node. A gated repository needs `hf auth login`"
-        ) from error
+        return path.stat().st_size == expected
+    except OSError:
+        return False

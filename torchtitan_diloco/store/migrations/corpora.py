@@ -1,14 +1,25 @@
 """What earlier releases recorded about finished and unfinished corpora."""
 
 import json
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 UNCHECKED_OPTIONS = {"text_key": ("text",), "format": (None, "auto"), "bos": ("always",)}
 """Before 1.0, a source with one of these values accepted a corpus that was prepared with any other.
 
 That still holds for the corpora of those releases, whose manifests lack ``tokenizer.settings_sha256``.
 """
+
+
+def origin_of_1_0(corpus: Path) -> dict[str, Any] | None:
+    """Return the fields of a corpus's origin. Release 1.0.0 stored only the input's name, as plain text."""
+    try:
+        name = os.fsdecode((corpus.parent / f".{corpus.name}.prepare_from").read_bytes())
+    except OSError:
+        return None
+    return {"format": 1, "input": name, "exclude": [], "notes_use": False}
 
 
 def rename_numbered_parts(folder: Path, naming: Callable[[], tuple[str, Sequence[str]]]) -> None:

@@ -44,7 +44,6 @@ from torchtitan_diloco.data.reading.checks import (
     unverified_corpora,
 )
 from torchtitan_diloco.data.reading.source_weights import stored_sequences
-from torchtitan_diloco.data.site.progress import lacks_downloads
 from torchtitan_diloco.errors import Absent, Finding, Severity, UserError
 from torchtitan_diloco.net.reachability import (
     NO_SPOOL_FOLDER,
@@ -65,9 +64,11 @@ from torchtitan_diloco.util.runtime import report_only, start_thread
 from torchtitan_diloco.workflows.check.inputs import (
     FETCH,
     absent_paths,
+    lost_bos,
     overlap_warnings,
     require_conversations,
     require_full_batches,
+    unsupplied_sources,
 )
 from torchtitan_diloco.workflows.check.model import (
     ModelFacts,
@@ -289,10 +290,31 @@ def downloads(run: Subject) -> Iterator[str]:
     """Refuse a job that would have to download its data on nodes without a connection."""
     if not (run.job and run.job.site.offline):
         return
+    from torchtitan_diloco.data.site.listing import lacks_downloads  # slow: imports Arrow
+
     for i, source in enumerate(run.config.data.sources):
         if source.weight and lacks_downloads(source):
             message = f"data.sources[{i}]: the input of {source.path} is not downloaded, and the site's jobs are offline"
             yield Finding(message, FETCH, severity="error")
+
+
+def supplied_sources(run: Subject) -> Iterable[str]:
+    """Refuse a job whose corpus nothing will supply. `island_files` warns of it for the other commands."""
+    return unsupplied_sources(run.config) if run.job and supplied_sources in run.purpose.stops_at else ()
+
+
+def earlier_bos(run: Subject) -> Iterator[str]:
+    for view in run.views:
+        yield from lost_bos(view)
+
+
+def model_assets(run: Subject) -> Iterable[str]:
+    """Compare a downloaded model with ``model.hf_assets_repo``."""
+    for view in (each for each in run.views if each.model.hf_assets_repo):
+        from torchtitan_diloco.data.site.model_assets import require_same_assets  # slow: imports Arrow
+
+        require_same_assets(view)
+    return ()
 
 
 def raw_sources(run: Subject) -> Iterator[str]:
@@ -448,6 +470,9 @@ ALL: tuple[Check, ...] = (
     own_code,
     unread_sources,
     downloads,
+    supplied_sources,
+    model_assets,
+    earlier_bos,
     raw_sources,
     corpora,
     corpus_shares,
@@ -520,7 +545,7 @@ class Purpose:
         return replace(self, skips=(*self.skips, *(each for each in ALL if each not in self.stops_at)))
 
 
-_FATAL_ANYWHERE = (tensors, unread_sources, raw_sources, initial_weights, own_code)
+_FATAL_ANYWHERE = (tensors, unread_sources, raw_sources, model_assets, initial_weights, own_code)
 _OF_DATA = (batches, conversations)
 _BEFORE_A_JOB = (island_files, hub_files, corpus_shares, corpus_options, stored_run, *_OF_DATA)
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
@@ -528,7 +553,7 @@ _BEFORE_A_JOB = (island_files, hub_files, corpus_shares, corpus_options, stored_
 VALIDATE = Purpose(stops_at=ALL, may_import_torch=True, may_connect=True)
 SWEEP = replace(VALIDATE, skips=(hf_export, batches))
 RUN = Purpose(
-    stops_at=(*_FATAL_ANYWHERE, software, corpora, callbacks, local_islands, milestone_command),
+    stops_at=(*_FATAL_ANYWHERE, software, corpora, earlier_bos, callbacks, local_islands, milestone_command),
     skips=(sites, slurm_job, *_BEFORE_A_JOB),
 )
 PREPARED = Purpose(stops_at=_OF_DATA).only_stopping()
@@ -546,6 +571,8 @@ SUBMIT = Purpose(
         site_limits,
         corpora,
         downloads,
+        supplied_sources,
+        earlier_bos,
         corpus_shares,
         corpus_options,
         callbacks,
@@ -559,7 +586,7 @@ SUBMIT = Purpose(
 DRY_SUBMIT = replace(SUBMIT, stops_at=(*_FATAL_ANYWHERE, slurm_job), may_connect=False)
 LOGIN_NODE = Purpose(
     stops_at=SUBMIT.stops_at,
-    skips=(hub_files, island_files, site_limits),
+    skips=(hub_files, island_files, supplied_sources, site_limits),
     probes=(places, login_node),
 )
 """`preflight --site` stops where `slurm submit` would. Its probes replace the checks of the island's files and limits."""

@@ -4,6 +4,7 @@ import glob
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_diloco.assets import resolve
@@ -11,14 +12,17 @@ from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths,
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.config.stored_defaults import resumed_record
+from torchtitan_diloco.config.tokenizer import WITHOUT_BOS, tokenizer_folder
 from torchtitan_diloco.config.validation.warnings import HOLD_OUT, NOT_HELD_OUT
-from torchtitan_diloco.data.divided.index import PARTS, is_divided, part_folder
+from torchtitan_diloco.data.divided.index import PARTS, is_divided, load_division, part_folder, typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest, verify_sizes
 from torchtitan_diloco.data.reading.checks import optional_source_warning
 from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.store.migrations.chat import EARLIER
+from torchtitan_diloco.store.model_record import BOS, CORPORA
+from torchtitan_diloco.util.files import nearest_there
 
 _BRING = "copy it here, or correct the path"
 FETCH = "run `torchtitan-diloco data prepare` with the run's file first"
@@ -65,6 +69,45 @@ def absent_sources(config: RunConfig) -> Iterator[Finding]:
             yield Finding(f'data.sources[{i}].prepare_from: "{source.prepare_from}" does not exist', _BRING)
 
 
+def unsupplied_sources(config: RunConfig) -> Iterator[Finding]:
+    """Yield an error for each absent source of which no copy has begun, unless the job's own set-up may provide it."""
+    for i, source in enumerate(config.data.sources):
+        awaited = source.prepare_from or source.path
+        if isinstance(awaited, Unexpanded) or _may_appear_in_job(config, awaited):
+            continue
+        alone = replace(config, data=replace(config.data, sources=[source]))
+        if (absent := next(absent_sources(alone), None)) and not _has_begun(awaited):
+            yield Finding(
+                absent.message.replace("[0]", f"[{i}]", 1)
+                + ", so the job would fail after its wait in the queue",
+                f"{absent.remedy}. A copy that has begun is enough, and so is the empty folder of a corpus",
+                severity="error",
+            )
+
+
+def _may_appear_in_job(config: RunConfig, path: str) -> bool:
+    """A container has absolute paths of its own, and ``slurm.setup`` may stage a corpus, also on a node's own disk."""
+    if config.slurm.image and os.path.isabs(path):
+        return True
+    if not config.slurm.setup:
+        return False
+    devices = {nearest_there(Path(one)).stat().st_dev for one in (path, config.job.dump_folder)}
+    return len(devices) > 1 or any(Path(path).name in line for line in config.slurm.setup)
+
+
+def _has_begun(path: str) -> bool:
+    """A pattern's or a file's folder may be waiting for the copy, and rsync gives a file a hidden name at first."""
+    from torchtitan_diloco.data.tokens.listing import Location  # slow: imports NumPy
+
+    place = Location.of(path)
+    if not place.is_single:
+        return place.root != Path() and os.path.isdir(place.root)
+    name = glob.escape(Path(path).name)
+    is_file = bool(Path(path).suffix)
+    is_empty = is_file and os.path.isdir(place.root) and not any(place.root.glob("*"))
+    return is_empty or any(any(place.root.glob(pattern)) for pattern in (f"{name}.*", f".{name}.??????"))
+
+
 def lacks_input(source: DataSource) -> bool:
     """Return whether a source's ``prepare_from`` names nothing that this machine has or can download."""
     made_from = source.prepare_from
@@ -87,6 +130,27 @@ def _absent(path: str) -> bool:
         return not isinstance(path, Unexpanded) and not resolve(path).exists()
     except (OSError, ValueError, UserError):
         return True
+
+
+def lost_bos(config: RunConfig) -> Iterator[Finding]:
+    """Yield an error for each corpus that `data prepare` has made again without the BOS token that the run has had."""
+    for i, source in enumerate(config.data.sources):
+        folder = typical_part(source.path)
+        if source.prepare_from or not source.weight or not os.path.exists(Path(folder, WITHOUT_BOS)):
+            continue
+        record = resumed_record(config)
+        if not (record and record.settings.get(BOS, True)):
+            continue
+        recorded = record.settings.get(CORPORA, {}).get(source.path, {})
+        sequences = load_manifest(folder).counts.sequences
+        if is_divided(source.path):
+            sequences = load_division(source.path).scaled(sequences)
+        if recorded.get("sequences", 0) > sequences:
+            yield Finding(
+                f"data.sources[{i}].path: {source.path} lacks the BOS token, and is shorter than the run's corpus",
+                "remove it, and prepare it again with --bos always",
+                severity="error",
+            )
 
 
 def require_full_batches(config: RunConfig, ranks: int, sequences: int) -> None:

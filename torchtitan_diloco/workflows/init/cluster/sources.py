@@ -12,7 +12,7 @@ from torchtitan_diloco.config.hub_files import FORM, SCHEME, HubFiles
 from torchtitan_diloco.config.parsing.expansion import Undefined, UnsupportedSyntax, escape, expand
 from torchtitan_diloco.config.schema.diloco import InputFormat
 from torchtitan_diloco.data.divided.index import EVERYTHING
-from torchtitan_diloco.data.site.download import pinned
+from torchtitan_diloco.data.site.listing import pinned
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.init.draft import Draft, Inputs, Text
 from torchtitan_diloco.workflows.init.text import corpus_names, format_of
