@@ -56,7 +56,7 @@ class Sites:
             for file in self._capsys.readouterr().out.splitlines():
                 (site / "download" / file).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(self.folder / "origin" / name / file, site / "download" / file)
-            prepare_share(site / "download", site / name, share, SEQ_LEN)
+            prepare_share(site / "download", site / name, share, SEQ_LEN, "--bos", "always")
             shutil.rmtree(site / "download")
         sources = (
             f'{{ path = "web", weight = 3, share = "{share}" }}, {{ path = "books", share = "{share}" }}'
