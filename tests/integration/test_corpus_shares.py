@@ -56,7 +56,7 @@ class Sites:
             for file in self._capsys.readouterr().out.splitlines():
                 (site / "download" / file).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(self.folder / "origin" / name / file, site / "download" / file)
-            prepare_share(site / "download", site / name, share, SEQ_LEN)
+            prepare_share(site / "download", site / name, share, SEQ_LEN, "--bos", "always")
             shutil.rmtree(site / "download")
         weights = {"web": 3, "books": 1}
         sources = ", ".join(
