@@ -552,7 +552,15 @@ class Purpose:
         return replace(self, skips=(*self.skips, *(each for each in ALL if each not in self.stops_at)))
 
 
-_FATAL_ANYWHERE = (tensors, unread_sources, missing_weights, raw_sources, model_assets, initial_weights, own_code)
+_FATAL_ANYWHERE = (
+    tensors,
+    unread_sources,
+    missing_weights,
+    raw_sources,
+    model_assets,
+    initial_weights,
+    own_code,
+)
 _OF_DATA = (batches, conversations)
 _BEFORE_A_JOB = (island_files, hub_files, corpus_shares, corpus_options, stored_run, *_OF_DATA)
 """The checks that are left to the command that queues or starts a job, or to the job itself."""
