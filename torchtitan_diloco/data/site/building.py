@@ -152,7 +152,8 @@ class Builder:
         missing = downloads.lacking(wanted)
         is_text = not source.has_parts or load_division(source.path).kind == "text"
         # A wrong text_key must show before terabytes arrive, also when the command is repeated.
-        check_first = partial(self._try_reading, source) if is_text and missing else None
+        has_key = is_text and source.format != "file"  # among whole documents, a binary file is skipped later
+        check_first = partial(self._try_reading, source) if has_key and missing else None
         if check_first and missing[0] != wanted[0]:
             check_first(listing.folder / wanted[0].name)
             check_first = None

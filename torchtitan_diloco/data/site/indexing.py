@@ -16,7 +16,6 @@ from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.preparing.sources import Choice
 from torchtitan_diloco.data.site.listing import PATH, SETTING
 from torchtitan_diloco.data.site.origin import Origin, is_unused, record_origin, recorded_origin
-from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.errors import UserError, writing_to
 from torchtitan_diloco.util.files import exclusive
 from torchtitan_diloco.util.units import first_names
@@ -70,15 +69,16 @@ def is_outdated(source: DataSource) -> bool:
     if not (origin and source.has_parts and is_divided(source.path) and is_unused(source)):
         return False
     wanted = Origin.of(source)
-    if origin.input != wanted.input and not is_unprepared(source):
-        return False  # a mistyped address must not discard a finished corpus
+    numbers = range(len(load_division(source.path).parts))
+    are_made = [part_folder(source.path, number).exists() for number in numbers]
+    if origin.input != wanted.input and any(are_made):
+        return False  # a mistyped address, or another run's file with the same path, must not discard parts
     if not has_local_index(source):
         return origin != wanted
     if origin != wanted:
         # Files that were deleted after their preparation could not be prepared again.
         return all(map(local_choice(source).excludes, input_changes(source, 0).absent))
-    numbers = range(len(load_division(source.path).parts))
-    if all(part_folder(source.path, number).exists() for number in numbers):
+    if all(are_made):
         return False
     changes = input_changes(source, None)
     return bool(changes.replaced) and not (changes.outdated or changes.added or changes.absent)

@@ -102,11 +102,13 @@ def _fill(config: RunConfig, earlier: _Origin | None, report: Report) -> None:
             _require_same_files(folder, origin, _wanted(config, origin.files), report)
     downloads = Downloads(_pinned(origin), folder, PATH, report)
     with downloads.locked():
-        if earlier and not is_resumed:  # an unfinished download of another model
-            for file in earlier.files:
-                (folder / file.name).unlink(missing_ok=True)
-        _write_origin(folder, origin)
         wanted = _wanted(config, origin.files)
+        if earlier and not earlier.is_finished:
+            if not is_resumed:  # the download of another model gives way, but not the user's own files
+                for file in set(earlier.files).difference(downloads.lacking(earlier.files)):
+                    (folder / file.name).unlink()
+            _require_unchanged(folder, origin, wanted, None)
+        _write_origin(folder, origin)
         absent = [file for file in wanted if not (folder / file.name).exists()]
         downloads.fetch(absent if origin.is_finished else downloads.lacking(wanted))
         _finish(folder, origin, wanted)

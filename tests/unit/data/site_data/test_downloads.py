@@ -154,6 +154,15 @@ def test_a_wrong_text_key_shows_in_the_first_file(site, hub, keys):
         assert "(see text_key)" in printed and "exclude" not in printed and len(downloads(hub.root)) == 1
 
 
+def test_whole_documents_may_begin_with_a_binary_file(site, hub):
+    folder = hub.root / "org/code"
+    folder.mkdir()
+    (folder / "a.o").write_bytes(b"\x7fELF\0\xff" * 50)
+    (folder / "b.py").write_text("print('the king')\n" * 500)
+    site.write(f"hf://datasets/org/code@{COMMIT}", format="file")
+    assert "is ready" in site.prepare()
+
+
 def test_an_offline_site_is_told_of_any_file_that_it_lacks(site, hub):
     site.write(WEB)
     (source,) = site.config.data.sources

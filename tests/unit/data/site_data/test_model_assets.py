@@ -74,6 +74,21 @@ def test_an_unfinished_download_gives_way_to_the_corrected_name(site, hub):
     assert "other" in Path("model/config.json").read_text()
 
 
+@pytest.mark.parametrize("corrected", ["org/first", "org/other"])
+def test_an_unfinished_download_never_costs_the_users_own_weights(site, hub, corrected):
+    weights = Path("model/model.safetensors")
+    weights.parent.mkdir()
+    weights.write_text("tuned")
+    name_model("org/first")
+    hub.fault = lambda kind, path: Fault(400) if path.endswith("tokenizer.json") else None
+    site.prepare(code=2)
+    hub.fault = lambda kind, path: None
+    name_model(corrected, WEIGHTS)
+    with pytest.raises(UserError, match=r"other contents in model\.safetensors"):
+        download_assets(site.config, print)
+    assert weights.read_text() == "tuned"
+
+
 def test_a_folder_without_a_record_is_compared_with_the_hub_if_that_answers(site, hub):
     shutil.copytree(hub.root / "org/first", "model")
     name_model("org/other")

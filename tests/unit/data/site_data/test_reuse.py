@@ -137,6 +137,16 @@ def test_an_index_is_not_renewed_if_the_inputs_of_its_parts_are_gone(site, raw):
     assert len(list(Path("data/web").glob("part-*"))) == len(load_division("data/web").parts)
 
 
+def test_another_address_does_not_discard_the_parts_of_a_finished_share(site, hub, shards):
+    site.write(WEB, share="0-40")
+    digest = site.digest()
+    write_texts(hub.root / "org/other", "other", [f"{number}.jsonl" for number in range(5)], 80)
+    site.write(WEB.replace("web", "other"), **DIVIDED)
+    assert f"was made from {WEB}" in site.prepare(code=2)
+    site.write(WEB, share="0-40")
+    assert site.digest() == digest
+
+
 def test_redacted_text_does_not_stay_in_a_divided_corpus(site, raw, monkeypatch, caplog):
     site.write("raw", **DIVIDED)
     site.prepare()
