@@ -218,7 +218,7 @@ class Prepare:
             except UserError as error:
                 if not (self.submit and group == "later"):
                     raise
-                # `commands.txt` submits the chain only after this command has succeeded.
+                # A script may submit the chain only after this command has succeeded.
                 note_later_failure(data.config, error)
                 warn(f"the data for later is not prepared, which does not hold up the training: {error}")
                 continue

@@ -181,7 +181,7 @@ class IslandPaths(_Folder):
     preparing = Entry("preparing")
     """Exists from `data prepare --submit` until a preparation has succeeded."""
     preparing_later = Entry("preparing-later")
-    """Likewise for the optional sources, which the island's jobs meanwhile leave to `data prepare`."""
+    """Likewise for the optional sources, of which the island's jobs meanwhile leave the new ones to `data prepare`."""
     starts = Entry("starts")
     """The checkpoint at which each job has begun."""
     clusters = Entry("clusters")

@@ -128,6 +128,15 @@ def test_the_commands_of_each_site_make_a_job_script(capsys):
     assert not any("--if-missing" in each["slurm"] for each in calls)  # edits must reach the queued jobs
 
 
+def test_the_data_for_later_is_downloaded_after_the_chain_is_queued():
+    sources = '[{ path = "web", weight = 1 }, { path = "math", prepare_from = "math.txt", weight = 0 }]'
+    Path("run.toml").write_text(f"data.sources = {sources}\n{RUN}")
+    assert hub("init run.toml") == 0
+    now, submit, later = Path("sites/island-0/commands.txt").read_text().splitlines()[-3:]
+    assert now.endswith("--submit --only now &&") and "slurm submit" in submit
+    assert later.endswith("--submit --only later") and typed(0)["data"][-1] == "later"
+
+
 @pytest.mark.parametrize("recipe", ["14b_decoupled", "14b_three_islands"])
 def test_a_large_recipe_needs_no_further_settings(recipe, capsys):
     assert dispatch(["init", recipe]) == hub(f"init {recipe}.toml") == 0

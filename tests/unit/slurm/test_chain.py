@@ -17,6 +17,7 @@ from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.data.reading import samples
 from torchtitan_diloco.data.reading.samples import StandIn, open_sources
 from torchtitan_diloco.slurm import chain, client, queue, queued_scripts, restarts
 from torchtitan_diloco.slurm.publishing import publish_options
@@ -222,17 +223,48 @@ def test_broken_data_for_later_stops_neither_the_commands_nor_a_job(slurm, prepa
     assert len(opened["notes"]) and isinstance(opened["math"], StandIn) and not Path("math").exists()
 
 
-@pytest.mark.parametrize(
-    "phase, tokens, waits", [("", 999, False), ("", 1000, True), ("missing_source", 0, True)]
-)
+def reach(phase, tokens):
+    """Give the source for later a stage at 1,000 tokens, and let the island's last job have ended like this."""
+    stage = "stages = [{ at_tokens = 1000, weights = { notes = 1, math = 1 } }]"
+    edit("slurm.nodes", f'training.tokens = "1M"\n{stage}\nslurm.nodes')
+    (FOLDER / "state.json").write_text(json.dumps({"state": "resume", "step": 5, "phase": phase}))
+    EventLog(0).start().event("budget", tokens=tokens, merged=tokens).write(FOLDER.parent)
+
+
+ENDS = [("", 999, False), ("", 1000, True), ("missing_source", 0, True)]
+"""The arguments of `reach`, and whether the source is then due."""
+
+
+@pytest.mark.parametrize("phase, tokens, is_due", ENDS)
+def test_a_job_prepares_an_optional_source_only_once_it_is_due(
+    prepare_later, monkeypatch, phase, tokens, is_due
+):
+    reach(phase, tokens)
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
+    opened = open_sources(for_island(load_config("run.toml").config, 0))
+    assert len(opened["notes"]) and bool(len(opened["math"])) == Path("math").exists() == is_due
+
+
+def test_unfinished_data_for_later_does_not_keep_a_job_from_restoring_a_source_in_use(
+    prepare_later, monkeypatch
+):
+    reach("", 1000)
+    prepare_later()
+    config = for_island(load_config("run.toml").config, 0)
+    known = samples.identities(config, open_sources(config))
+    monkeypatch.setattr(samples, "spare_sources", lambda config: {"math": known["math"]})
+    shutil.rmtree("math")
+    (FOLDER / "preparing-later").touch()
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
+    assert not isinstance(open_sources(config)["math"], StandIn)
+
+
+@pytest.mark.parametrize("phase, tokens, waits", ENDS)
 def test_the_chain_waits_for_an_optional_source_that_the_run_reads_by_now(
     slurm, prepare_later, phase, tokens, waits
 ):
-    stage = "stages = [{ at_tokens = 1000, weights = { notes = 1, math = 1 } }]"
-    edit("slurm.nodes", f'training.tokens = "1M"\n{stage}\nslurm.nodes')
     prepare_later("--only=now")
-    (FOLDER / "state.json").write_text(json.dumps({"state": "resume", "step": 5, "phase": phase}))
-    EventLog(0).start().event("budget", tokens=tokens, merged=tokens).write(FOLDER.parent)
+    reach(phase, tokens)
     assert ("makes the chain wait" in prepare_later("--submit")) == waits
 
 

@@ -76,8 +76,8 @@ class DataSource:
     default is "tokens": the source's size, divided by the mean size of such sources. Otherwise a new run needs the key
     in every source."""
     prepare_from: str = ""
-    """The input from which `data prepare FILE`, or else the first job, makes `path`: a file, a folder, a pattern,
-    "hf://datasets/OWNER/NAME@COMMIT/FILES" or "bundled:kjv"; "" = `path` must exist."""
+    """The input from which `data prepare FILE`, or else the first job that needs it, makes `path`: a file, a folder,
+    a pattern, "hf://datasets/OWNER/NAME@COMMIT/FILES" or "bundled:kjv"; "" = `path` must exist."""
     exclude: list[str] | None = None
     """Files or folders of `prepare_from` to leave out, as names or patterns. They are relative to a dataset's top folder,
     or to the local folder before the first wildcard (docs/guides/data.md#leave-out-a-broken-file)."""

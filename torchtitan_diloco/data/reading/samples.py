@@ -11,6 +11,7 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from torchtitan_diloco import assets
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -21,6 +22,7 @@ from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts, r
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
 from torchtitan_diloco.data.selection import CopiedFiles
 from torchtitan_diloco.data.site.building import Builder
+from torchtitan_diloco.data.site.due_sources import due_paths
 from torchtitan_diloco.data.site.indexing import check_divided_input
 from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
@@ -103,7 +105,7 @@ def _open_optional(config: RunConfig, source: DataSource, recorded: Mapping[str,
     # Another rank must not repeat a preparation that has failed on the first.
     table = source if _is_first_rank() else replace(source, prepare_from="")
     try:
-        _require_not_deferred(config, source)
+        _require_not_deferred(config, source, recorded["digest"])
         return open_optional(config, table, recorded["digest"])
     except UserError as error:
         if _is_first_rank():
@@ -113,15 +115,22 @@ def _open_optional(config: RunConfig, source: DataSource, recorded: Mapping[str,
         return StandIn(source.path, recorded["digest"], recorded["sequences"])
 
 
-def _require_not_deferred(config: RunConfig, source: DataSource) -> None:
-    """Keep a job's GPUs from waiting for an optional source that `data prepare` has taken on."""
-    if (
-        "TORCHELASTIC_RUN_ID" not in os.environ
-        or not IslandPaths(island_folder(config)).preparing_later.exists()
-    ):
+def _require_not_deferred(config: RunConfig, source: DataSource, recorded_digest: str) -> None:
+    """Keep a job's GPUs from waiting for an optional source, unless the island cannot go on without it."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ:
         return
-    if is_unprepared(source) or not is_verified(source.path):
+    is_taken_on = IslandPaths(island_folder(config)).preparing_later.exists()
+    if is_unprepared(source):
+        takes_long = not source.prepare_from.startswith(assets.PREFIX)
+    else:
+        takes_long = is_taken_on and not is_verified(source.path)
+    if not takes_long:
+        return
+    # `data prepare` may be working on another source than one that the island has already had.
+    if is_taken_on and not recorded_digest:
         raise Absent("`data prepare` has not finished it")
+    if source.path not in due_paths(config):
+        raise Absent("a job does not prepare it before then; run `torchtitan-diloco data prepare`")
 
 
 def open_optional(config: RunConfig, source: DataSource, recorded_digest: str) -> Samples:

@@ -106,9 +106,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     chain = "" if config.slurm.requeue else f" --chain {CHAIN}"
     place = f" --site={shlex.quote(site)}" if site else ""
     selection = f"{path_argument(name)}{place} --island {island}"
-    if needs_preparing(config):
-        lines.append(f"{PROGRAM} data prepare {selection} --submit &&")
-    submit = f"{PROGRAM} slurm submit {selection}{chain}"
+    lines += _data_and_chain(config, selection, chain)
     title = f"Island {island} of run {config.job.name}. Type these commands in this folder, on a login node."
     lines.insert(
         0, "# Repeat them at any time to start what is missing, and to give queued jobs an edited file."
@@ -116,10 +114,21 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     folder.route = f"{site}, {folder.route}" if site else folder.route
     folder.files = {
         name: _finished(run, island, written, setup),
-        COMMANDS: "".join(f"{line}\n" for line in (_comment(title), *lines, submit)),
+        COMMANDS: "".join(f"{line}\n" for line in (_comment(title), *lines)),
         **dict(_own_profiles(run, site)),
     }
     return folder
+
+
+def _data_and_chain(config: RunConfig, selection: str, chain: str) -> list[str]:
+    """Return the commands that prepare and submit. A download for later may take days, so it follows the submission."""
+    submit = f"{PROGRAM} slurm submit {selection}{chain}"
+    if not needs_preparing(config):
+        return [submit]
+    prepare = f"{PROGRAM} data prepare {selection} --submit"
+    if all(source.weight for source in config.data.sources):
+        return [f"{prepare} &&", submit]
+    return [f"{prepare} --only now &&", f"{submit} &&", f"{prepare} --only later"]
 
 
 def needs_preparing(config: RunConfig) -> bool:

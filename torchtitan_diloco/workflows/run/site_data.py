@@ -11,7 +11,6 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import plan_of, stage_names
 from torchtitan_diloco.data.divided.index import COMMON, load_division
 from torchtitan_diloco.data.reading.checks import is_retired, is_spare, unverified_corpora
 from torchtitan_diloco.data.reading.samples import (
@@ -24,6 +23,7 @@ from torchtitan_diloco.data.reading.samples import (
 )
 from torchtitan_diloco.data.site.building import Builder
 from torchtitan_diloco.data.site.download import Report
+from torchtitan_diloco.data.site.due_sources import due_paths
 from torchtitan_diloco.data.site.indexing import (
     QUICK_BYTES,
     check_divided_input,
@@ -33,9 +33,7 @@ from torchtitan_diloco.data.site.indexing import (
 from torchtitan_diloco.data.site.model_assets import download_assets
 from torchtitan_diloco.data.site.progress import Group, is_unprepared
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.reading import latest_event, read_state
 from torchtitan_diloco.outer.samples.assignment import compact, expand
-from torchtitan_diloco.store.events import MISSING_SOURCE
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.inputs import absent_sources, lacks_input
@@ -83,17 +81,10 @@ class SiteData:
         """Return the optional sources, except for those that the run is known to read by now."""
         spare = spare_sources(self.config)
         optional = [source for source in self._sources if is_optional(spare, source.path)]
-        state = read_state(self._paths.path) if optional else None
-        if state is None or self._only == "later":  # a queued job keeps the sources that have become urgent
+        if not optional or self._only == "later":  # a queued job keeps the sources that have become due
             return optional
-        if state.phase == MISSING_SOURCE:  # the island has stopped for one of them
-            return []
-        budget = latest_event(self._paths.events, lambda event: event["event"] == "budget")
-        merged = int(budget["merged"]) if budget else 0
-        begun = [stage for stage in plan_of(self.config) if stage["at_tokens"] <= merged]
-        weights = begun[-1]["weights"] if begun else {}
-        names = dict(zip(self.config.data.paths, stage_names(self.config.data.paths), strict=True))
-        return [source for source in optional if not weights.get(names[source.path])]
+        due = due_paths(self.config)
+        return [source for source in optional if source.path not in due]
 
     def _builder_for(self, source: DataSource) -> Builder:
         """A source that the run has already had here keeps its index, and passes with equal files, as after a purge."""
