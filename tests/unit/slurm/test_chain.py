@@ -19,6 +19,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.data.reading import samples
 from torchtitan_diloco.data.reading.samples import StandIn, open_sources
+from torchtitan_diloco.data.site import due_sources
 from torchtitan_diloco.slurm import chain, client, queue, queued_scripts, restarts
 from torchtitan_diloco.slurm.publishing import publish_options
 
@@ -240,6 +241,7 @@ def test_a_job_prepares_an_optional_source_only_once_it_is_due(
     prepare_later, monkeypatch, phase, tokens, is_due
 ):
     reach(phase, tokens)
+    monkeypatch.setattr(due_sources, "SMALL_BYTES", 1000)
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
     opened = open_sources(for_island(load_config("run.toml").config, 0))
     assert len(opened["notes"]) and bool(len(opened["math"])) == Path("math").exists() == is_due

@@ -15,6 +15,7 @@ from tests.helpers.held_out_run import evaluate, validations
 from tests.helpers.token_files import documents_of, write_tokens
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.data.site import due_sources
 from torchtitan_diloco.data.stamp import TRUST
 from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
@@ -111,12 +112,16 @@ def test_a_job_stops_for_a_source_whose_files_are_late_or_purged_and_the_next_re
     assert train() == ("done", 16) and consumed() == {"web": 12, "math": 20}
 
 
-def test_without_data_prepare_a_job_trains_until_the_stage_and_the_next_prepares_the_source(monkeypatch):
+@pytest.mark.parametrize("is_small", [True, False])
+def test_without_data_prepare_a_job_prepares_a_large_source_only_once_it_is_due(monkeypatch, is_small):
+    if not is_small:
+        monkeypatch.setattr(due_sources, "SMALL_BYTES", 1000)
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
     monkeypatch.setattr(TRUST, "compared", None)  # a job sets it for the rest of its process
     Path("math.txt").write_text("One and one are two.\n\n" * 2000)
     write(12, with_stage(4, f'{MATH}prepare_from = "math.txt"\n'))
-    assert train() == (MISSING_SOURCE, 6) and not Path("math").exists()
+    if not is_small:
+        assert train() == (MISSING_SOURCE, 6) and not Path("math").exists()
     assert train() == ("done", 12) and consumed() == {"web": 12, "math": 12}
 
 

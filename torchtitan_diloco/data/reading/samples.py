@@ -22,7 +22,7 @@ from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts, r
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
 from torchtitan_diloco.data.selection import CopiedFiles
 from torchtitan_diloco.data.site.building import Builder
-from torchtitan_diloco.data.site.due_sources import due_paths
+from torchtitan_diloco.data.site.due_sources import due_paths, is_small
 from torchtitan_diloco.data.site.indexing import check_divided_input
 from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
@@ -129,7 +129,7 @@ def _require_not_deferred(config: RunConfig, source: DataSource, recorded_digest
     # `data prepare` may be working on another source than one that the island has already had.
     if is_taken_on and not recorded_digest:
         raise Absent("`data prepare` has not finished it")
-    if source.path not in due_paths(config):
+    if source.path not in due_paths(config) and not is_small(source):
         raise Absent("a job does not prepare it before then; run `torchtitan-diloco data prepare`")
 
 
