@@ -162,10 +162,14 @@ def how_to_copy(source: str, token_file: str = "", setting: str = "transport.tok
 
     The copy never replaces the account's token, which this machine's other runs use.
     """
+    of_account = f".config/torchtitan-diloco/{FULL_TOKEN}"
     if token_file:
-        command = f"scp -p HOST:RUN_FOLDER/{Path(token_file).name} {shlex.quote(os.path.abspath(token_file))}"
-        return f"copy the token from {source} with `{command}` ({ACCESS_GUIDE})"
-    command = f"scp -p HOST:.config/torchtitan-diloco/{FULL_TOKEN} NEW_FILE"
+        command = f"scp -p HOST:FILE {shlex.quote(os.path.abspath(token_file))}"
+        return (
+            f"copy the token from {source} with `{command}`, where FILE is the {setting} there, or else "
+            f"{of_account} ({ACCESS_GUIDE})"
+        )
+    command = f"scp -p HOST:{of_account} NEW_FILE"
     return f"copy the token from {source} with `{command}` and give that file as {setting} ({ACCESS_GUIDE})"
 
 

@@ -88,7 +88,7 @@ def test_a_hub_starts_although_the_reader_token_is_unusable(token):
 
 
 def test_a_site_without_the_named_token_is_told_to_copy_it(tmp_path):
-    with pytest.raises(WrongToken, match=f"scp -p HOST:RUN_FOLDER/run.token {tmp_path}/run.token"):
+    with pytest.raises(WrongToken, match=f"scp -p HOST:FILE {tmp_path}/run.token"):
         RunKey.of(TransportConfig(token_file=str(tmp_path / "run.token")))
 
 
