@@ -199,7 +199,7 @@ def main() -> None:
     parser.add_argument(
         "--batch", type=int, default=8, help=f"sequences of {SEQ_LEN} tokens per rank and step"
     )
-    parser.add_argument("--intervals", type=int, default=3)
+    parser.add_argument("--intervals", type=int, default=5)
     parser.add_argument("--limit-s", type=float, default=600.0, help="the time after which an arm has failed")
     parser.add_argument("--results", type=Path, help="keep each arm's times, events and logs in this folder")
     options = parser.parse_args()

@@ -19,7 +19,7 @@ from torchtitan_diloco.util.process import Child
 
 MODULE = "benchmarks.gpu_throughput.trainers"
 HUB = {"transport.kind": "hub"}
-SAVE_STEP = 35
+STEPS_AFTER_SAVE = 7
 
 RUN_FILE = {
     "training.tokens": 10**10,
@@ -49,7 +49,7 @@ KINDS = {
     "hub": Kind("diloco", HUB),
     "decoupled": Kind("diloco", HUB | {"semi_sync.method": "decoupled"}),
     "blocking": Kind("diloco", {"semi_sync.overlap": 0}),
-    "save": Kind("diloco", {"checkpoint.interval": SAVE_STEP, "checkpoint.async_mode": "async"}),
+    "save": Kind("diloco", {"checkpoint.async_mode": "async"}),
 }
 VARIANTS = ("slow", "graphs", "alone")
 
@@ -135,6 +135,8 @@ class Arm:
         if self._kind.function != "diloco":
             return
         settings = RUN_FILE | self._kind.settings | {"semi_sync.num_islands": self._islands}
+        if "checkpoint.async_mode" in settings:
+            settings["checkpoint.interval"] = self._job.steps - STEPS_AFTER_SAVE
         if settings.get("transport.kind") == "hub":
             settings |= {"hub.bind": address, "transport.urls": [f"http://{address}"]}
             if rate:

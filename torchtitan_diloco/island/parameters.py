@@ -128,6 +128,8 @@ class IslandParameters:
         if largest and not any(tensor.is_cpu for tensor in held):
             count = device_buffers(largest, sum(tensor.nbytes for tensor in held))
             self._staging.add_buffers(count, largest)
+            # The memory of the first anchors can then serve any fragment later.
+            buffer_pool.expect(max(each.numel for each in fragments) * torch.float32.itemsize)
 
     def reserve_host_buffers(
         self, fragments: Sequence[Fragment], of_rank: int, part: int, of_part: int

@@ -44,6 +44,13 @@ def test_each_save_has_the_values_of_its_moment_in_the_memory_of_the_last() -> N
         stager.close()
 
 
+def test_a_tied_weight_is_copied_once() -> None:
+    weight = torch.arange(4.0).reshape(2, 2)
+    copy = KeptCopy().stage({"embedding": weight.detach(), "head": weight.detach(), "transposed": weight.T})
+    assert copy["embedding"] is copy["head"]
+    assert torch.equal(copy["head"], weight) and torch.equal(copy["transposed"], weight.T)
+
+
 def test_any_view_is_staged() -> None:
     with tiny.single_rank():
         torch.distributed.init_process_group("gloo")

@@ -1,6 +1,6 @@
 """Copy the training state to the host for a save that is written while training continues."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from concurrent.futures import Future
 from copy import deepcopy
 from typing import Any
@@ -47,20 +47,24 @@ class KeptCopy(DefaultStager):
     def stage(self, state_dict: dict[str, Any], **_: object) -> dict[str, Any]:
         """Copy the state synchronously. The next call overwrites the copy."""
         self.reserve(_tensors(state_dict))
-        staged: dict[str, Any] = self._copied((), state_dict)
+        staged: dict[str, Any] = self._copied((), state_dict, {})
         if torch.accelerator.is_available():
             torch.accelerator.current_stream().synchronize()
         return staged
 
-    def _copied(self, path: tuple[str, ...], value: Any) -> Any:
+    def _copied(self, path: tuple[str, ...], value: Any, done: dict[Hashable, torch.Tensor]) -> Any:
         if isinstance(value, dict):
-            return {key: self._copied((*path, key), item) for key, item in value.items()}
+            return {key: self._copied((*path, key), item, done) for key, item in value.items()}
         if not isinstance(value, torch.Tensor):
             return deepcopy(value)
+        identity = _identity(value)
+        if identity in done:  # a tied weight has several entries
+            return done[identity]
         copy = self._copies.get(path)
         if copy is None or (copy.shape, copy.dtype) != (value.shape, value.dtype):
             copy = self._copies[path] = self._allocate(value)
         local_shard(copy).copy_(local_shard(value), non_blocking=True)
+        done[identity] = copy
         return copy
 
     def _allocate(self, like: torch.Tensor) -> torch.Tensor:
@@ -85,6 +89,13 @@ class KeptCopy(DefaultStager):
         self._reserved = None
         self._used = 0
         super().close()
+
+
+def _identity(tensor: torch.Tensor) -> Hashable:
+    """Return a key that two tensors share only if they are the same view of the same memory."""
+    shard = local_shard(tensor)
+    layout = tensor._spec if isinstance(tensor, DTensor) else None
+    return shard.device, shard.data_ptr(), shard.dtype, shard.shape, shard.stride(), layout
 
 
 def _aligned(nbytes: int) -> int:
