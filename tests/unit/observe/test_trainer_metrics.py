@@ -37,7 +37,11 @@ def test_wandb_gets_the_outer_curves_and_events_get_site_mfu_and_deadline(tmp_pa
     (start,), inner = events(tmp_path, "start"), events(tmp_path, "inner")[-1]
     assert list(outer) == [2, 4] and outer[4]["outer/total_tokens"] == 4 * inner["tokens"]
     assert outer[4]["outer/delta_norm"] == events(tmp_path, "round")[-1]["delta_norm"] > 0
-    assert inner["mfu"] == pytest.approx(1e-6 * inner["tokens"] / inner["seconds"])
+    # The MFU also counts what happens between two steps, such as a save.
+    before = events(tmp_path, "inner")[-2]
+    step_s = 1e-6 * inner["tokens"] / inner["mfu"]
+    assert inner["seconds"] <= step_s
+    assert step_s == pytest.approx((inner["t"] - before["t"]) / (inner["step"] - before["step"]), abs=0.05)
     assert start["site"] == "lumi" and inner["deadline"] > inner["t"] and problems([start, inner]) == []
 
 
