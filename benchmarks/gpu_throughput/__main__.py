@@ -4,7 +4,7 @@
 
 Each arm trains Llama 3 1B with H = 20, `compile` and the same text, and CUDA events time its steps. The first interval
 counts too. Without a GPU, the arms run on the stub CUDA driver with one layer, and each step lasts as long as at
-400 TFLOP/s. The stub has no backlog of kernels, so it counts all work of the training thread as a stall.
+`--stub-tflops`. The stub has no backlog of kernels, so it counts all work of the training thread as a stall.
 
 An arm is one of the kinds below, and variants may follow:
 
@@ -148,6 +148,7 @@ def measure(options: argparse.Namespace, workspace: Path, stack: ExitStack) -> T
         layers=options.layers or (1 if is_stub() else None),
         batch=options.batch,
         steps=WARM_STEPS + options.intervals * SYNC_EVERY,
+        stub_flops=options.stub_tflops * 1e12,
     )
     step_tokens = options.ranks * options.batch * SEQ_LEN
     arms = [Arm(name, workspace, job, options.ranks) for name in dict.fromkeys(["plain", *options.arms])]
@@ -200,6 +201,7 @@ def main() -> None:
         "--batch", type=int, default=8, help=f"sequences of {SEQ_LEN} tokens per rank and step"
     )
     parser.add_argument("--intervals", type=int, default=5)
+    parser.add_argument("--stub-tflops", type=float, default=400.0, help="the speed of the stub's steps")
     parser.add_argument("--limit-s", type=float, default=600.0, help="the time after which an arm has failed")
     parser.add_argument("--results", type=Path, help="keep each arm's times, events and logs in this folder")
     options = parser.parse_args()

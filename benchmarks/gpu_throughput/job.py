@@ -24,6 +24,7 @@ class Job(Struct, kw_only=True):
     layers: int | None
     batch: int
     steps: int
+    stub_flops: float
     has_graphs: bool = False
     is_peer: bool = False
     has_peer: bool = False

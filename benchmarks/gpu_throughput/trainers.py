@@ -32,7 +32,6 @@ from torchtitan_diloco.island.step_checks import LearningCheck
 
 JOB = msgspec.json.decode(os.environ[VARIABLE], type=Job)
 FOLDER = Path(JOB.folder)
-STUB_FLOPS = 400e12
 
 
 class HostEvent:
@@ -72,7 +71,7 @@ class Probe:
         began = time.perf_counter()
         loss = run(trainer, **batch)
         if is_stub():
-            step_s = trainer.metrics_processor.num_flops_per_token * JOB.batch * SEQ_LEN / STUB_FLOPS
+            step_s = trainer.metrics_processor.num_flops_per_token * JOB.batch * SEQ_LEN / JOB.stub_flops
             time.sleep(max(0.0, began + step_s - time.perf_counter()))
         return loss
 

@@ -155,7 +155,7 @@ class LoopState:
         )
         # A slot has the next anchor and the outer optimizer's next state, which a new run also lacks for good.
         of_part = in_flight + len(self.optimizer.state_names) * (in_flight + unstepped)
-        of_part += 1  # the mean of the deltas
+        of_part += config.trains_during_exchanges  # the mean; a blocking slot puts it where its delta was
         # A rank holds the fragment as it was sent, and receives the result. A blocking slot needs one after the other.
         of_rank = in_flight * (config.trains_during_exchanges + (self.group.size > 1))
         part = max(map(self.data_path.gateway_numel, self.fragments))
