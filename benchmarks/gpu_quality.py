@@ -1,7 +1,7 @@
 """Compare the held-out loss of islands and of data-parallel training on equal tokens, with the real trainer on one GPU.
 
-    python -m benchmarks.gpu_quality                                  print the stored results, and draw their curves
-    python -m benchmarks.gpu_quality train ARM:SEED ... --results FILE
+    python -m benchmarks.gpu_quality train ARM:SEED ... --results FILE    add runs to the file
+    python -m benchmarks.gpu_quality --results FILE [--picture FILE]      print its results, and draw their curves
 
 A Llama of 18.7M parameters trains with AdamW on the source files that are installed beside PyTorch, so nothing is
 downloaded. Every arm has the same total batch, schedule and inner rate, which were not tuned. The islands divide the
@@ -31,7 +31,6 @@ import tomli_w
 
 from harness.events import events
 
-RESULTS = Path(__file__).parent / "results/gpu_quality.jsonl"
 COMMAND = [sys.executable, "-m", "torchtitan_diloco"]
 SUFFIXES = (".py", ".pyi", ".h", ".hpp", ".cuh", ".md")
 VOCABULARY = 8192
@@ -170,7 +169,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("action", nargs="?", choices=["train"])
     parser.add_argument("runs", nargs="*", metavar="ARM:SEED")
-    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--results", type=Path, required=True)
     parser.add_argument("--picture", type=Path, help="draw the curves into this file")
     parser.add_argument("--workspace", type=Path, help="keep the corpus and the runs in this folder")
     parser.add_argument("--jobs", type=int, default=4, help="runs at a time")
