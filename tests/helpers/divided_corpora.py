@@ -36,9 +36,11 @@ def write_text_files(folder: Path, files: int, documents: int) -> Path:
     return folder
 
 
-def ensure_prepared(path: str | Path, prepare_from: str, tokenizer: str | Path, seq_len: int) -> Manifest:
+def ensure_prepared(
+    path: str | Path, prepare_from: str, tokenizer: str | Path, seq_len: int, bos: str = "always"
+) -> Manifest:
     """Make or check the corpus of a source, as a job does."""
-    Builder(tokenizer, seq_len).build(DataSource(path=str(path), prepare_from=prepare_from, bos="always"))
+    Builder(tokenizer, seq_len).build(DataSource(path=str(path), prepare_from=prepare_from, bos=bos))
     return load_manifest(path)
 
 

@@ -45,6 +45,11 @@ def newest_is_quick(releases: tuple[str, ...]) -> list[Any]:
     return [*(pytest.param(release, marks=pytest.mark.ci) for release in releases[:-1]), releases[-1]]
 
 
+def is_before_1_0(release: str) -> bool:
+    """Return whether a release has stored its runs with the defaults of edition 1, because their files name none."""
+    return RELEASES.index(release) < RELEASES.index("fa2fd69c")
+
+
 def recorded(release: str, name: str) -> Any:
     return json.loads((RELEASED / release / f"{name}.json").read_text())
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.helpers.divided_corpora import ensure_prepared
 from tests.unit.compat import formats, scenario
-from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
+from tests.unit.compat.interface import RELEASED, RELEASES, is_before_1_0, newest_is_quick, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
@@ -35,7 +35,8 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
     assert_contains(plain(formats.READERS[name]()), values[name])
 
 
-def test_stamps_beside_a_corpus_still_spare_its_checks(values: Any) -> None:
+def test_stamps_beside_a_corpus_still_spare_its_checks(values: Any, request: pytest.FixtureRequest) -> None:
+    bos = "always" if is_before_1_0(request.node.callspec.params["values"]) else "auto"
     # Unpacking gave the files other inodes and times. Their sizes tell them apart.
     stats = {file.stat().st_size: file.stat() for file in (Path("text.txt"), *Path("corpus").iterdir())}
     for file in Path(".torchtitan_diloco").glob("*.json"):
@@ -43,7 +44,7 @@ def test_stamps_beside_a_corpus_still_spare_its_checks(values: Any) -> None:
         stamp["key"][1] = [[stats[n].st_ino, n, stats[n].st_mtime_ns] for _, n, _ in stamp["key"][1]]
         file.write_text(json.dumps(stamp))
     with mock.patch.object(Stamp, "write") as checked_again:
-        assert ensure_prepared("corpus", "text.txt", "tokenizer", 16) == verify_once("corpus")
+        assert ensure_prepared("corpus", "text.txt", "tokenizer", 16, bos) == verify_once("corpus")
         assert len(open_corpus(Path("corpus"))) == values["corpus"]["sequences"]
     checked_again.assert_not_called()
 

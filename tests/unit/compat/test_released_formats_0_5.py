@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.unit.compat import formats_0_5
-from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
+from tests.unit.compat.interface import RELEASED, RELEASES, is_before_1_0, newest_is_quick, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
 from torchtitan_diloco.errors import UserError
 
@@ -44,11 +44,12 @@ def test_a_stored_file_list_names_a_missing_file(source: str) -> None:
         formats_0_5.digest(source)
 
 
-def test_the_record_has_the_optional_fields(values: Any) -> None:
+def test_the_record_has_the_optional_fields(values: Any, request: pytest.FixtureRequest) -> None:
     assert values["checkpoints_of_0_5"]["rebased"][0]["own"]["sent"]["slots"]
     resumed = values["resume_runs_of_0_5"]
     assert resumed["inherited"]["rates"]["20"] == resumed["listed"]["rates"]["20"] / 2
-    assert [each["documents_begin_with_bos"] for each in values["recorded_framing"].values()] == [True, False]
+    with_bos = [each["documents_begin_with_bos"] for each in values["recorded_framing"].values()]
+    assert with_bos == [is_before_1_0(request.node.callspec.params["values"]), False]
     assert values["wait_for_the_hub"]["starts"]["hub_waits"] == 7
     assert {"proven", "raised", "usual_rise"} <= values["checkpoints_with_features"]["probation"][0]["own"][
         "guard"

@@ -14,7 +14,7 @@ import tomli_w
 from harness.settings import with_settings
 from tests.helpers.timeouts import until
 from tests.unit.compat import scenario
-from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
+from tests.unit.compat.interface import RELEASED, RELEASES, is_before_1_0, newest_is_quick, plain, recorded
 from torchtitan_diloco.api.repeats import is_trained
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
@@ -142,9 +142,14 @@ def test_a_stored_run_fits_its_own_file() -> None:
 
 
 @pytest.mark.parametrize("purged", ["island-0", "syncer"])
-def test_a_checkpoint_or_a_hub_alone_gives_the_defaults_of_the_run(purged: str) -> None:
+def test_a_checkpoint_or_a_hub_alone_gives_the_defaults_of_the_run(
+    purged: str, request: pytest.FixtureRequest
+) -> None:
     shutil.rmtree(scenario.RUN / purged)
     config = load_config("tiny.toml").config
+    assert config.data.mixing == "by_lease"
+    if not is_before_1_0(request.node.callspec.params["values"]):
+        return  # its other defaults are still today's
     assert (config.semi_sync.outer.momentum, config.semi_sync.apply) == (0.9, "overwrite")
     assert (config.data.held_out, config.data.sources[0].bos, config.checkpoint.keep_latest_k) == (
         0,

@@ -272,8 +272,10 @@ def count_batches(
     checkpoints = trainer.checkpointer
     # One more document changes the part of only one rank.
     changes = sorted(set().union(*trainer.group.all_gather(data.changes if data else set())))
-    has_state = getattr(checkpoints, "has_loader_state", False) and not changes
+    is_loaded = getattr(checkpoints, "has_loader_state", False)
+    has_state = is_loaded and not changes
     may_restart = DATALOADER in getattr(checkpoints, "exclude_from_loading", ())
+    may_restart |= not is_loaded and DATALOADER in getattr(trainer.config.checkpoint, "allow_missing", ())
     is_resumed = trainer.step > 0 and not getattr(checkpoints, "began_with", None)
     if is_resumed and not (has_state or may_restart):
         settings = ", ".join(changes) or f"{_FOLDING} and the loader's settings"

@@ -140,7 +140,7 @@ def test_a_missing_state_is_an_error_that_names_it_and_the_way_out(stopped: Path
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(DiLoCoTrainer, "__init__", without_data)
-        train(stopped, 8)
+        train(stopped, 8, allow_missing=["dataloader"])
     with pytest.raises(
         UserError,
         match=r'the checkpoint of step 8 lacks "dataloader"; set checkpoint.allow_missing = \["dataloader"\] to resume',
