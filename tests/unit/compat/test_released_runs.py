@@ -84,7 +84,8 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
 def upgraded_join(message: Message, up: Path) -> None:
     """Send a stored join request again in today's protocol, as an upgraded island does."""
     outbox, body, name = Outbox(up, digest(scenario.TOKEN)), dict(message.body), message.name
-    body["spec"] = migrate_terms(body.pop("terms"))
+    if "terms" in body:  # the name of the spec before 1.0
+        body["spec"] = migrate_terms(body.pop("terms"))
     parts = {
         label: {"file": path.name, "bytes": path.stat().st_size} for label, path in message.parts.items()
     }
