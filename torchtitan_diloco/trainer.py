@@ -397,6 +397,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self._continue_after(self.method.after_inner_step(self.step, self.tokens_per_step))
         except Resumable as stopped:
             self._ensure_drain(stopped)  # ``should_continue_training`` then saves this step
+        self._note_merged_tokens()
         self.slow_ranks.after_step(time.monotonic() - began)
         self.metrics_processor.end_step(time.monotonic() - began)
 
@@ -444,6 +445,12 @@ class DiLoCoTrainer(GraphSafeTrainer):
         return self.step >= self.config.training.steps and self.method.complete()
 
     # ---- helpers ---------------------------------------------------------------------------------------------------
+
+    def _note_merged_tokens(self) -> None:
+        if isinstance(self.method, OuterLoop) and isinstance(self.checkpointer, IslandCheckpointManager):
+            loop = self.method.loop
+            if loop.budget:
+                self.checkpointer.note_merged(loop.budget.merged.tokens, loop.live_config.agreed)
 
     def _identify_batches(self) -> None:
         """Let the join refuse an island that begins with another's batches from the user's loader. Call on all ranks.

@@ -6,6 +6,7 @@ Import these names with ``from torchtitan_diloco import api``. That import does 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from torchtitan_diloco.api.branching import branch
 from torchtitan_diloco.api.run import Evaluation, Run
 from torchtitan_diloco.api.training import TrainingFailed, init, prepare, train
 from torchtitan_diloco.config.load import load_config
@@ -22,6 +23,7 @@ __all__ = [  # noqa: RUF022 (the order of the reference page)
     "init",
     "prepare",
     "train",
+    "branch",
     "Run",
     "Evaluation",
     "load_config",

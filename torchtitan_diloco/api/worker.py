@@ -34,6 +34,12 @@ def prepare(file: str, settings: list[str], island: int | None, jobs: int | None
     return Prepare(island=island, jobs=jobs).prepare_site(Path(file), settings)
 
 
+def branch(flags: list[str]) -> None:
+    from torchtitan_diloco.cli.branch import main
+
+    main(flags)
+
+
 def evaluate(flags: list[str]) -> dict[str, Any]:
     from torchtitan_diloco.cli.eval import PARSER, measure
 
@@ -66,6 +72,7 @@ def generate(flags: list[str], prompt: str) -> str:
 TASKS: dict[str, Callable[..., Any]] = {
     "prepare": prepare,
     "train": train,
+    "branch": branch,
     "evaluate": evaluate,
     "export": export,
     "generate": generate,

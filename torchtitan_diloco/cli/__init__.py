@@ -75,6 +75,7 @@ GROUPS = {
         "alerts": "send a test message to the webhook or command that receives a run's alerts",
         "amend": "change settings of a live run on all islands",
         "rollback": "return a whole run to a milestone or checkpoint",
+        "branch": "set up a cooldown or another phase from a milestone, while the run goes on",
     },
     "Data and weights": {
         "data": "prepare, copy, verify and inspect corpora, and audit the samples that a run consumed",

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from torchtitan_diloco.config.branches import with_cooldown
+from torchtitan_diloco.config.branches import with_known_cooldown
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.job import Job
@@ -70,7 +70,7 @@ def _predicted_s(job: Job, run: RunConfig, file: Path) -> float:
     run = replace(run, semi_sync=replace(run.semi_sync, num_islands=count))
     try:
         scenario = build_scenario(
-            with_cooldown(run), [parse_link(ASSUMED_WAN)], near=file, site=job.profile.name
+            with_known_cooldown(run), [parse_link(ASSUMED_WAN)], near=file, site=job.profile.name
         )
     except UserError as error:
         raise UserError(

@@ -15,13 +15,14 @@ from torchtitan_diloco.cli.arguments import ISLAND_ID, POSITIONAL, Also, Parser,
 from torchtitan_diloco.cli.hub_serve import Serve
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.cli.stdio import print_findings, warn
+from torchtitan_diloco.config.branches import is_branch
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, path_items
 from torchtitan_diloco.config.schema.ranges import FOLDER_NAME
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup import host_scripts
 from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS, Identity
-from torchtitan_diloco.hub.setup.folder import CA_CERT, CONFIG, SITE_TOKEN, HubFolder
+from torchtitan_diloco.hub.setup.folder import CA_CERT, CONFIG, HubFolder
 from torchtitan_diloco.hub.setup.host_scripts import BACKUP, backup_script
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.hub.spool_sites import uses_rclone
@@ -29,9 +30,10 @@ from torchtitan_diloco.net.alerts import check_receivers
 from torchtitan_diloco.slurm.sites.profiles import folders
 from torchtitan_diloco.standalone.mirror import RCLONE
 from torchtitan_diloco.store.folder import island_name
+from torchtitan_diloco.util.files import with_ending
 from torchtitan_diloco.util.network import is_loopback, lacks_privilege, port_of, privileged_port_remedy
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.init.site_folder import COMMANDS, site_folder
+from torchtitan_diloco.workflows.init.site_folder import COMMANDS, path_argument, site_folder
 
 MAX_ISLANDS = 1024
 DAYS = 365
@@ -81,7 +83,7 @@ class Init:
                 "[[islands]], hub.bind and milestones.interval in that file"
             )
         else:
-            _init_from_file(self.folder, self.host, self.days)
+            init_from_file(self.folder, self.host, self.days)
 
     def _write_folder(self) -> None:
         if self.name is None or self.islands is None:
@@ -200,7 +202,7 @@ def main(argv: list[str]) -> int:
     return 0
 
 
-def _init_from_file(file: Path, hosts: Sequence[str], days: int) -> None:
+def init_from_file(file: Path, hosts: Sequence[str] = (), days: int = DAYS) -> None:
     """Prepare the hub and its sites from the run's file, and print the next steps. Raises UserError."""
     run = _load(file)
     config = run.config
@@ -217,10 +219,12 @@ def _init_from_file(file: Path, hosts: Sequence[str], days: int) -> None:
     variables = folder.path / host_scripts.variables_name(config.job.name)
     private = host_scripts.private_variables(uses_rclone(config.hub))
     dropped = [name for name in host_scripts.stored_variables(variables) if name not in os.environ]
+    log = with_ending(host_scripts.LOG_FILE, folder.suffix * folder.is_guest)
+    script = with_ending(BACKUP, folder.suffix * folder.is_guest)
     files = {
-        service: host_scripts.unit_text(config.job.name, file, written, folder.path),
+        service: host_scripts.unit_text(config.job.name, file, written, folder.path, log),
         variables.name: host_scripts.variables_text(private),
-        BACKUP: backup_script(run, [*folder.credentials, variables, *folders(run.path)[1:]]),
+        script: backup_script(run, [*folder.credentials, variables, *folders(run.path)[1:]]),
     }
     _write(run, folder, [island for island in islands if island not in revoked], files, hosts, days)
     for island in revoked:
@@ -234,7 +238,7 @@ def _init_from_file(file: Path, hosts: Sequence[str], days: int) -> None:
         warn(error)
     if private:
         print(f"{variables} keeps {', '.join(private)} for the systemd unit; only you can read it.")
-    backup = shlex.quote(str(folder.path / BACKUP))
+    backup = shlex.quote(str(folder.path / script))
     print(f"Copy the credentials and milestones to another machine regularly: bash {backup} HOST:FOLDER")
     if host_scripts.has_systemd():
         for warning in _unit_warnings(run, dropped):
@@ -246,14 +250,18 @@ def _init_from_file(file: Path, hosts: Sequence[str], days: int) -> None:
             )
         path = shlex.quote(str((folder.path / service).absolute()))
         print(f"  systemctl --user enable {path} && systemctl --user restart {service}")
-        print(f"\nIt logs to {host_scripts.LOG_FILE}.")
+        print(f"\nIt logs to {log}.")
     else:
         print("Start the hub:\n")
-        print(f"  nohup torchtitan-diloco hub serve {shlex.quote(str(file))} --restart >>hub.log 2>&1 &")
+        print(
+            f"  nohup torchtitan-diloco hub serve {shlex.quote(str(file))} --restart >>{shlex.quote(log)} 2>&1 &"
+        )
         print(
             "\nTo give a running hub new settings of its own, end its process instead. It saves, and returns with them:\n"
         )
-        print("  kill $(grep -o 'started the hub as process [0-9]*' hub.log | tail -n 1 | tr -dc 0-9)")
+        print(
+            f"  kill $(grep -o 'started the hub as process [0-9]*' {shlex.quote(log)} | tail -n 1 | tr -dc 0-9)"
+        )
 
 
 def _add_from_file(file: Path, island: int, hosts: Sequence[str]) -> None:
@@ -317,18 +325,30 @@ def _write(
         raise UserError(
             "--host applies only to a certificate of the hub's own CA; use transport.urls instead"
         )
-    credentials = {"token_file": SITE_TOKEN} | ({"ca_file": CA_CERT} if folder.has_authority else {})
-    sites = {island: site_folder(run, island, credentials) for island in islands}
+    credentials = {"token_file": folder.site_token}
+    if folder.has_authority:
+        credentials["ca_file"] = folder.site_ca
+    sites = {island: site_folder(run, island, credentials, folder.suffix) for island in islands}
     if hub := folder.update({island: site.files for island, site in sites.items()}, files, hosts, days):
         _show_certificate(hub)
+    copied = " ".join(["FOLDER/*", *map(path_argument, _origin_here(run))])
+    commands = shlex.quote(with_ending(COMMANDS, folder.suffix))
     print(
-        f"Copy each folder's files to its site (`scp -rp FOLDER/* SITE:RUN/`), and run `bash {COMMANDS}` there:\n"
+        f"Copy each folder's files to its site (`scp -rp {copied} SITE:RUN/`), and run `bash {commands}` there:\n"
     )
     for island, site in sites.items():
-        print(f"  {folder.site(island)}    {site.route}")
+        print(f"  {folder.files_for(island)}    {site.route}")
     print()
     for warning in (warning for site in sites.values() for warning in site.warnings):
         warn(warning)
+
+
+def _origin_here(run: Resolved) -> list[str]:
+    """Return the folder that a branch starts from, if it is in the working directory, as it must then be at the sites."""
+    path = run.config.checkpoint.initial_load_path
+    return (
+        [path] if path and path == Path(path).name and is_branch(run.config) and os.path.isdir(path) else []
+    )
 
 
 def _unit_warnings(run: Resolved, dropped: Sequence[str]) -> Iterator[str]:

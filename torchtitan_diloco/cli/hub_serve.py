@@ -202,6 +202,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool, hear
             config.hub.write_backlog_mb << 20,
             config.milestones.interval,
             config.milestones.keep,
+            config.milestones.tokens or 0,
         ),
         log_size=config.hub.result_log_size,
         script=read_script(tape) if (tape := config.semi_sync.decoupled.replay) else None,

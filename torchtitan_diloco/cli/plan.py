@@ -13,7 +13,7 @@ from rich.console import Console
 
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.stdio import print_findings
-from torchtitan_diloco.config.branches import with_cooldown
+from torchtitan_diloco.config.branches import with_known_cooldown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.methods import broken_gateways
 from torchtitan_diloco.config.validation.rules import broken_relations
@@ -22,6 +22,7 @@ from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.advice import Validator
 from torchtitan_diloco.workflows.plan import failures
+from torchtitan_diloco.workflows.plan.branches import as_branch
 from torchtitan_diloco.workflows.plan.display import show_goodput, show_plan
 from torchtitan_diloco.workflows.plan.estimate import estimate
 from torchtitan_diloco.workflows.plan.links import parse_link, parse_rate
@@ -133,7 +134,7 @@ def main(argv: Sequence[str]) -> int:
 def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     _check(options, overrides)
     resolved = load_config(options.file, overrides).with_model()
-    config = with_cooldown(resolved.config)
+    config = as_branch(with_known_cooldown(resolved.config))
     if options.hub_wan is not None and not has_hub(config):
         raise UserError('--hub-wan: this run has no hub; leave it out, or set transport.kind = "hub"')
     measured = {run: measured_paces(run) for run in options.calibrate}

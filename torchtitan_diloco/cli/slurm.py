@@ -15,11 +15,13 @@ from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, sh
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.cli.stdio import print_findings, warn
 from torchtitan_diloco.config.branches import with_cooldown
+from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.resolved import shown as shown_value
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.config.stored_defaults import resumed_record
+from torchtitan_diloco.errors import UserError, os_reason, unwritable
 from torchtitan_diloco.observe.chain_record import record_chain
 from torchtitan_diloco.observe.milestone_command import runs_at_island
 from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
@@ -36,6 +38,7 @@ from torchtitan_diloco.slurm.script import script_of, script_paths
 from torchtitan_diloco.slurm.sites.profiles import Profile, load_site, site_here, site_names
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
+from torchtitan_diloco.store.pins import is_stored_state, pin, pin_of
 from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
 
 DRAIN = "USR2"
@@ -247,6 +250,7 @@ def start(job: Job, script: str, gap_script: str, options: Submit) -> None:
     elif options.if_missing and (jobs := chain.jobs()):
         chain.keep(jobs)
     else:
+        pin_origin(job.config)
         chain.match(options.chain, extend=options.add)
         jobs = chain.jobs()
         pending = sum(each.state == "PENDING" for each in jobs)
@@ -256,6 +260,23 @@ def start(job: Job, script: str, gap_script: str, options: Submit) -> None:
         match_gap_job(job, gap_script, IslandPaths(chain.folder).logs, say, warn, chain.after)
         if runs_at_island(job.config):
             choose_publish_options(job, IslandPaths(chain.folder).logs, warn)
+
+
+def pin_origin(config: RunConfig) -> None:
+    """Keep the state that an island's first job will load, because its run may prune it while the job is queued."""
+    origin = config.checkpoint.initial_load_path
+    folder = island_folder(config)
+    if not (origin and is_stored_state(origin)) or resumed_record(config):
+        return
+    if Path(origin).parent == IslandPaths(folder).origins:  # the original is gone already
+        return
+    try:
+        pin(Path(origin), pin_of(folder, origin))
+    except OSError as error:
+        warn(
+            f"checkpoint.initial_load_path: {origin} cannot be linked or copied to {folder} ({os_reason(error)}); make "
+            "sure that its run keeps it until this island has started"
+        )
 
 
 def of_run(command: Status | Drain | Cancel) -> None:

@@ -23,6 +23,7 @@ from torchtitan_diloco.config.validation.errors import DEFAULTS
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
+from torchtitan_diloco.workflows.plan.branches import as_branch
 from torchtitan_diloco.workflows.plan.display import share_lines
 from torchtitan_diloco.workflows.plan.model_size import known_shape, parameter_count
 from torchtitan_diloco.workflows.plan.shares import (
@@ -172,7 +173,7 @@ def remarks(resolved: Resolved, found: Sequence[Finding], *, brief: bool = False
     if shares:
         yield Text("  Estimated shares while all islands train; `plan --step-s` takes measured step times:")
     yield from (Text(f"    {line}") for line in share_lines(shares))
-    config = _in_effect(config)
+    config = as_branch(_in_effect(config))
     uses = source_uses(config, estimated_island_tokens(config, resolved.path))
     if brief and len(uses) == 1 and uses[0].epochs is None:  # its share is all that is known
         uses = []

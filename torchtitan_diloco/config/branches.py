@@ -6,12 +6,14 @@ did is the user's choice for the branch, so its amendment is not inherited.
 
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import reduce
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
@@ -41,6 +43,7 @@ class BranchSettings:
             had goes by its name in stages.
         stages: Those in its file.
         is_shared: ``data.shared``.
+        inherits_mixture: ``checkpoint.initial_load_mixture``.
     """
 
     semi_sync: SemiSyncConfig
@@ -48,6 +51,7 @@ class BranchSettings:
     sources: Mapping[str, Mapping[str, Any]]
     stages: Plan = field(default_factory=list)
     is_shared: bool = True
+    inherits_mixture: bool = True
 
 
 @dataclass(slots=True)
@@ -71,7 +75,7 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
     traits = own.semi_sync.traits
     _apply_stages(found, point.missed_stages(own.stages), own)
     for key, (first, last) in point.amended().items():
-        if key in found.changes:
+        if key in found.changes or (key == WEIGHTS and not own.inherits_mixture):
             continue
         if key == LR_SCALE:
             _inherit_lr_scale(found, last, point, own.lr)
@@ -212,16 +216,33 @@ def _former_names(
     return former_names({name: stored.get(name, {}) for name in amended}, own) | absent
 
 
-def with_cooldown(config: RunConfig) -> RunConfig:
+def is_branch(config: RunConfig) -> bool:
+    """Return whether any island starts from a checkpoint or milestone, as opposed to random or Hugging Face weights."""
+    checkpoints = [view.checkpoint for view in (config, *island_configs(config))]
+    return any(each.initial_load_path and not each.initial_load_in_hf for each in checkpoints)
+
+
+def with_known_cooldown(config: RunConfig) -> RunConfig:
+    """Like `with_cooldown` for a whole run, of whose islands only one may have its origin on this machine."""
+    for view in island_configs(config) if config.training.cooldown_tokens else ():
+        with suppress(Absent):
+            return with_cooldown(config, _merged_before(view))
+    return with_cooldown(config)
+
+
+def with_cooldown(config: RunConfig, merged: int = 0) -> RunConfig:
     """Return a copy of an island's configuration in which ``training.cooldown_tokens`` has taken effect.
 
     It becomes a token budget, and a learning-rate decay that starts at the branch point. Raises UserError.
+
+    Args:
+        merged: The tokens at the branch point, if the caller knows them.
     """
     config = deepcopy(config)
     training = config.training
     if not (length := training.cooldown_tokens):
         return config
-    merged = _merged_before(config)
+    merged = merged or _merged_before(config)
     budget = merged + length
     start = training.steps * merged // budget
     if training.steps - start < MIN_COOLDOWN_STEPS:

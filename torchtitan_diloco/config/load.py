@@ -9,6 +9,7 @@ from typing import Any
 import tomli
 
 from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.folders import follow_pin
 from torchtitan_diloco.config.parsing.default_layer import EDITION, DefaultLayer
 from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.layers import Layer, Where, combine, origin, place
@@ -113,6 +114,7 @@ def _resolve(
     config = loader.config(layers)
     expansion = expand_paths(config)
     rename_corpora(config, expansion.written)
+    follow_pin(config)
     origins = {key: origin(key, layers, loader.file) for key in (*keys(), *(key for key, _ in items(config)))}
     weights_at = loader.weights_at(config)
     remarks = [

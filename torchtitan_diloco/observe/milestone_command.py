@@ -31,7 +31,13 @@ from torchtitan_diloco.observe.summary.folder import load_hub_report, save_hub_r
 from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.events import MILESTONE_COMMAND, Trace
-from torchtitan_diloco.store.exports import export_of, is_exported, mark_exported, prune_exports
+from torchtitan_diloco.store.exports import (
+    averaged_steps,
+    export_of,
+    is_exported,
+    mark_exported,
+    prune_exports,
+)
 from torchtitan_diloco.store.folder import (
     ANY_STEP,
     MILESTONES,
@@ -369,12 +375,19 @@ class MilestoneCommand:
                 break
         if not problem:
             progress.succeed(milestone.step, milestone.outer)
-            if self._config.command and (unread := self._scores.collect(milestone)):
+            if self._config.command and (unread := self._collect_scores(milestone)):
                 problem = f"{program_of(self._config.command)} {unread}"
         progress.done = milestone.time
         progress.failure = self._describe(milestone.step, problem)
         self._save()
         self._report()
+
+    def _collect_scores(self, milestone: Milestone) -> str:
+        """Return what went wrong, or "". With an export, the command has scored that, which may be a mean."""
+        is_exported = self._config.export
+        is_expected = is_exported and any("{scores}" in word for word in self._config.command)
+        averaged = averaged_steps(milestone) if is_exported else []
+        return self._scores.collect(milestone, averaged, is_expected=is_expected)
 
     def _describe(self, step: int, problem: str) -> str:
         """Return the alert after a command has ended."""
@@ -496,7 +509,8 @@ def _filled(word: str, variables: Mapping[str, str]) -> str:
 
 def _export_command(milestone: Milestone) -> list[str]:
     """Return the command line of an export. It has its own process, since a hub or a trainer has no memory to spare."""
-    mean = ["--average", "auto"] if milestone.outer else []  # only anchors can be averaged
+    # Only anchors can be averaged, and a team releases the milestones of token marks as they are.
+    mean = ["--average", "auto"] if milestone.outer and not milestone.marks else []
     options = ["--output", str(export_of(milestone)), "--dtype", "auto", *mean]
     return [sys.executable, "-m", "torchtitan_diloco", "export", str(milestone.path), *options]
 

@@ -41,6 +41,7 @@ from torchtitan_diloco.store.events import (
 from torchtitan_diloco.store.folder import MILESTONES, DumpPaths, IslandPaths, JobFile, LogPaths, island_of
 from torchtitan_diloco.store.milestones import MilestoneCommandProgress as CommandProgress
 from torchtitan_diloco.store.milestones import progress_in
+from torchtitan_diloco.store.pins import release_pins
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
@@ -216,6 +217,8 @@ class Supervisor:
         return next(count for count in self._state.node_counts if count <= len(self._state.healthy))
 
     def _after_step(self) -> None:
+        if self._progress().step:
+            release_pins(self._folder)
         island = read_state(self._folder)
         if island is None or island.incarnation != self._incarnation() or island.state == "running":
             self._after_crash()

@@ -143,11 +143,11 @@ class BranchPoint:
 
     def budget(self) -> int | None:
         """Return the token budget that the run has agreed on, if it has one."""
-        return AgreedBudget.of(self._amendments).tokens
+        return AgreedBudget.of(self.amendments).tokens
 
     def amended(self) -> dict[str, tuple[Any, Any]]:
         """Return the first and the latest value of each amended setting. The token budget is not among them."""
-        amendments = self._amendments
+        amendments = self.amendments
         values = {key: history(amendments, key, None) for key in sorted(amended(amendments))}
         ends = {key: (each[0][1], each[-1][1]) for key, each in values.items()}
         if WEIGHTS in ends:
@@ -156,12 +156,12 @@ class BranchPoint:
 
     def added_names(self) -> dict[str, str]:
         """Map the names in stages of the sources that the run has gained to those in its amended weights."""
-        return run_names(self._amendments)
+        return run_names(self.amendments)
 
     def missed_stages(self, plan: Plan) -> Plan:
         """Return the stages of a branch's plan that lie before its first token, and that the run has not begun."""
         origin = origin_of(self.stored.description.get("outer", {})) or UNKNOWN_ORIGIN
-        return due_stages(plan, self._amendments, self.merged_tokens() or 0, origin.tokens) if plan else []
+        return due_stages(plan, self.amendments, self.merged_tokens() or 0, origin.tokens) if plan else []
 
     def settings(self) -> Mapping[str, Any]:
         """Return the settings in the model record, which releases before 0.4.0 do not write. Raises UserError."""
@@ -248,7 +248,8 @@ class BranchPoint:
             )
 
     @property
-    def _amendments(self) -> tuple[Amendment, ...]:
+    def amendments(self) -> tuple[Amendment, ...]:
+        """Those that the run has adopted, in order."""
         entries = self.stored.description.get("outer", {}).get("fragments", ())
         return in_order(amendment for entry in entries for amendment in amendments_of(entry))
 

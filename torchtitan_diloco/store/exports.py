@@ -4,8 +4,10 @@ An export lasts as long as its milestone is part of the run's history, or after 
 ``milestones.keep`` bounds the disk space. Use this module only under the lock of the milestone command.
 """
 
+import json
 import shutil
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from torchtitan_diloco.store.commit_marker import set_aside
@@ -18,11 +20,19 @@ from torchtitan_diloco.store.folder import (
     step_of,
 )
 from torchtitan_diloco.store.milestones import Milestone, list_milestones
+from torchtitan_diloco.store.model_record import AVERAGED
 from torchtitan_diloco.util.files import write_whole
 
 
 def export_of(milestone: Milestone) -> Path:
     return MilestonesPaths(milestone.path.parent).exports / milestone.path.name
+
+
+def averaged_steps(milestone: Milestone) -> list[int]:
+    """Return the steps of the milestones whose mean is the milestone's export; none if that is its own model."""
+    with suppress(OSError, ValueError, KeyError):  # only a mean has the file
+        return list(json.loads((export_of(milestone) / AVERAGED).read_bytes())["steps"])
+    return []
 
 
 def is_exported(milestone: Milestone) -> bool:

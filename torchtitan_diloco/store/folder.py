@@ -136,6 +136,8 @@ class IslandPaths(_Folder):
     # Models and data
     checkpoint = Entry("checkpoint")
     """The default of ``checkpoint.folder``."""
+    origins = Entry("origins")
+    """Hard links to the files of ``checkpoint.initial_load_path``, from a submission until the first checkpoint."""
     chat = Entry("chat")
     """The island's copies of the files with conversations."""
     forks = Entry("forks")

@@ -23,8 +23,11 @@ import xxhash
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import merged_tokens
+from torchtitan_diloco.outer.description import agreed_in
+from torchtitan_diloco.outer.history.amendments import Amendment
+from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, is_ancestor, origin_of
 from torchtitan_diloco.outer.history.lineage import State as Description
-from torchtitan_diloco.outer.history.lineage import is_ancestor
+from torchtitan_diloco.outer.history.token_marks import marks_between
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.store.commit_marker import Files, json_checksum, set_aside
 from torchtitan_diloco.store.folder import (
@@ -59,6 +62,8 @@ class Milestone:
         time: When it was written, in epoch seconds.
         outer: The result of ``OuterState.describe``; None under a method without a shared anchor.
         hub: The run spec and the hub's entries for the tensors (see ``hub.storage.tensor_files``); None on an island.
+        tokens: The merged tokens of a run with a budget. Releases up to 1.0.0 do not record them.
+        marks: The counts of tokens that it is kept for (see ``token_marks``). If there are any, it is never pruned.
     """
 
     path: Path
@@ -67,6 +72,8 @@ class Milestone:
     files: Files
     outer: Description | None = None
     hub: Mapping[str, Any] | None = None
+    tokens: int | None = None
+    marks: range = range(0)
 
     @property
     def nbytes(self) -> int:
@@ -108,7 +115,10 @@ def read_milestone(path: Path) -> Milestone:
             if found == 1 and content["hub"]:
                 content["hub"]["spec"] = migrate_terms(content["hub"]["spec"])
             files = {name: (size, digest) for name, (size, digest) in content["files"].items()}
-            return Milestone(path, content["step"], content["time"], files, content["outer"], content["hub"])
+            kept = content.get("tokens"), range(*content.get("marks", [0]))
+            return Milestone(
+                path, content["step"], content["time"], files, content["outer"], content["hub"], *kept
+            )
     except FileNotFoundError:
         raise ValueError(f"it has no {StepPaths.manifest}") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
@@ -186,22 +196,49 @@ def thin_out(steps: Sequence[int], keep: int, began: int = 0) -> list[int]:
 
 
 class MilestoneWriter:
-    """Keeps one milestone for each ``interval`` of run progress (0 = none) in ``folder``. Use it from one thread."""
+    """Keeps one milestone for each ``interval`` of run progress (0 = none) in ``folder``. Use it from one thread.
 
-    def __init__(self, folder: Path, interval: int, keep: int) -> None:
+    Args:
+        tokens: ``milestones.tokens``, or 0.
+    """
+
+    def __init__(self, folder: Path, interval: int, keep: int, tokens: int = 0) -> None:
         self.folder = folder
         self.interval = interval
         self._keep = keep
+        self._tokens = tokens
+
+    def marks_between(self, after: int, until: int, amendments: Iterable[Amendment]) -> range:
+        """Return the token marks that a run passes between two counts of merged tokens. Does no I/O."""
+        is_wanted = self.interval or self._tokens
+        return marks_between(after, until, self._tokens, amendments) if is_wanted else range(0)
+
+    def due_marks(self, step: int, tokens: int, outer: Description) -> range:
+        """Return the token marks that no earlier milestone has passed, for the state ``outer``. Raises OSError."""
+        passed = (origin_of(outer) or UNKNOWN_ORIGIN).tokens
+        for path in reversed([each for each in step_folders(self.folder) if step_of(each) <= step]):
+            with suppress(ValueError):  # a damaged milestone counts as absent
+                newest = read_milestone(path)
+                passed = newest.tokens or (tokens_in(newest.outer, newest.files) if newest.outer else 0)
+                break
+        return self.marks_between(passed, tokens, agreed_in(outer))
 
     def offer(
-        self, step: int, fill: Callable[[Path], Content], is_final: bool = False, began: int = 0
+        self,
+        step: int,
+        fill: Callable[[Path], Content],
+        is_final: bool = False,
+        began: int = 0,
+        tokens: int | None = None,
+        marks: range = range(0),
     ) -> Milestone | None:
         """Write a milestone if the interval that ``step`` lies in has none, so that a jump skips none. Raises OSError.
 
         ``fill`` puts the files durably into the folder that it is given. A run's final state is kept at any interval,
-        and for good. The interval in which the run ``began`` gets none, because a branch would keep its origin's weights.
+        and for good. So is a state with `due_marks`. The interval in which the run ``began`` gets none, because a branch
+        would keep its origin's weights.
         """
-        interval = 1 if is_final else self.interval
+        interval = 1 if is_final or marks else self.interval
         if not interval:
             return None
         set_aside_after(self.folder, step)
@@ -226,6 +263,8 @@ class MilestoneWriter:
                 "files": files,
                 "outer": outer,
                 "hub": hub,
+                "tokens": tokens,
+                "marks": [marks.start, marks.stop],
             }
             content = json.loads(json.dumps(content))  # the checksum covers what a reader sees
             write_whole(
@@ -240,15 +279,20 @@ class MilestoneWriter:
             shutil.rmtree(unfinished, ignore_errors=True)
             raise
         self._prune(began)
-        written = Milestone(target, step, now, files, outer, hub)
+        written = Milestone(target, step, now, files, outer, hub, tokens, marks)
         logger.info(
             "the milestone of step %d is on the disk: %.3f GB in %s", step, written.nbytes / 1e9, target
         )
         return written
 
     def _prune(self, began: int) -> None:
-        """Thin out all but the final models. Up to ``keep`` further ones stay while they wait for ``milestones.command``."""
-        found = [one for one in list_milestones(self.folder) if not holds_final_model(one.path)]
+        """Thin out all but the final models and those with marks.
+
+        Up to ``keep`` further ones stay while they wait for ``milestones.command``.
+        """
+        found = [
+            one for one in list_milestones(self.folder) if not (one.marks or holds_final_model(one.path))
+        ]
         kept = thin_out(
             [one.step for one in found], self._keep, min(began, found[0].step - 1) if found else 0
         )

@@ -1,7 +1,7 @@
 """The scores that ``milestones.command`` has given to milestones. They outlive those, in the hub's or an island's folder."""
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -21,21 +21,32 @@ class Scored(msgspec.Struct, frozen=True):
     Attributes:
         tokens: The milestone's merged tokens; None under a method without a shared anchor, as is ``state``.
         state: Its ``ancestry``, with the fields by which two histories are ranked.
+        averaged_steps: The steps of the milestones whose mean was scored; empty for the milestone's own model. Releases up
+            to 1.0.0 do not record that, which is None.
     """
 
     step: int
     tokens: int | None
     scores: dict[str, float | None]
     state: dict[str, Any] | None = None
+    averaged_steps: list[int] | None = None
 
     @classmethod
-    def of(cls, milestone: Milestone, scores: dict[str, float | None]) -> Self:
+    def of(cls, milestone: Milestone, scores: dict[str, float | None], averaged: Sequence[int] = ()) -> Self:
         state = ancestry(milestone.outer)
         if milestone.outer is None or state is None:
-            return cls(milestone.step, None, scores)
+            return cls(milestone.step, None, scores, None, [])
         for kept, entry in zip(state["fragments"], milestone.outer["fragments"], strict=True):
             kept |= {"tokens": entry["tokens"], "digest": entry["digest"]}
-        return cls(milestone.step, tokens_in(milestone.outer, milestone.files), scores, state)
+        tokens = milestone.tokens or tokens_in(milestone.outer, milestone.files)
+        return cls(milestone.step, tokens, scores, state, list(averaged))
+
+    @property
+    def model(self) -> str:
+        """Names the model that was scored; "" if that is not known."""
+        if steps := self.averaged_steps:
+            return f"mean of {len(steps)} milestones from step {steps[0]:,}"
+        return "" if steps is None else "milestone"
 
     @property
     def generation(self) -> int:

@@ -304,3 +304,9 @@ def nearest_there(path: Path) -> Path:
 def is_pattern(given: str | Path) -> bool:
     """Return whether a path has wildcards, and is not the name of an existing file or folder."""
     return bool(re.search(r"[*?[]", str(given))) and not os.path.exists(given)
+
+
+def with_ending(name: str, suffix: str) -> str:
+    """Insert ``suffix`` before a file name's extension, as in "hub-anneal.log"."""
+    stem, extension = os.path.splitext(name)
+    return f"{stem}{suffix}{extension}"

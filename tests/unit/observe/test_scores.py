@@ -21,8 +21,9 @@ from torchtitan_diloco.hub import reports
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.observe import milestone_command
 from torchtitan_diloco.observe.milestone_command import HubPublisher, IslandPublisher, following
-from torchtitan_diloco.observe.milestone_scores import MOST_BYTES, ScoreKeeper, read_scores
+from torchtitan_diloco.observe.milestone_scores import ScoreKeeper
 from torchtitan_diloco.observe.score_curves import NO_CURVES, ScoreCurves
+from torchtitan_diloco.observe.score_files import MOST_BYTES, read_scores
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.views.dashboard import dashboard
@@ -30,6 +31,7 @@ from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.history import lineage
 from torchtitan_diloco.outer.history.rollback import rolled_back
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.store.exports import export_of
 from torchtitan_diloco.store.milestones import MilestoneWriter, command_failure_in, list_milestones
 from torchtitan_diloco.store.rollbacks import discard_lost, milestone_snapshots, record_loss, write_request
 from torchtitan_diloco.store.scores import Scored, load_scores, one_history, save_scores
@@ -180,7 +182,7 @@ def test_the_results_of_lm_eval_are_found_under_its_own_names(tmp_path):
     (tmp_path / "scores_2027-01-05T10-00-00.json").write_text(json.dumps(content))
     (tmp_path / "samples_law.jsonl").write_text("{}\n{}\n")
     os.mkfifo(tmp_path / "pipe.json")
-    assert list(read_scores(tmp_path).items()) == [
+    assert list(read_scores(tmp_path)[0].items()) == [
         ("mmlu/acc", 0.5),
         ("gsm8k/exact_match,strict-match", 0.0),
         ("gsm8k/perplexity", None),
@@ -200,20 +202,62 @@ def test_the_results_of_lm_eval_are_found_under_its_own_names(tmp_path):
         ('{"results": {"a": 1}}', "Expected `object`"),
         ('{"results": {"a": {"acc": 1}}}', "no score"),
         pytest.param("[" * 100_000, "recursion", id="deep"),
-        pytest.param(json.dumps(dict.fromkeys(range(1001), 0)), "more than 1,000", id="many"),
     ],
 )
-def test_a_malformed_file_is_refused_with_its_cause(tmp_path, text, cause):
+def test_a_malformed_file_is_named_with_its_cause_and_spares_the_others(tmp_path, text, cause):
     (tmp_path / "scores.json").write_text(text)
-    with pytest.raises(ValueError, match=cause):
-        read_scores(tmp_path)
+    (tmp_path / "sound.json").write_text('{"b": 1}')
+    scores, (problem,) = read_scores(tmp_path)
+    assert scores == {"b": 1} and cause in problem and "scores.json" in problem
+
+
+def harness_results(file, results, shots=0, groups=None):
+    content = {"results": {task: {"acc,none": value} for task, value in results.items()}}
+    tasks = results.keys() - (groups or {})
+    file.write_text(
+        json.dumps(content | {"n-shot": dict.fromkeys(tasks, shots), "group_subtasks": groups or {}})
+    )
+
+
+def test_scores_of_one_name_are_told_apart(tmp_path):
+    groups = {"mmlu": ["law"]}
+    harness_results(tmp_path / "a.json", {"law": 0.1, "mmlu": 0.2, "arc": 0.3}, 0, groups)
+    harness_results(tmp_path / "b.json", {"law": 0.4, "mmlu": 0.5}, 5, groups)
+    harness_results(tmp_path / "c.json", {"arc": 0.6})
+    expected = {"mmlu/acc (0-shot)": 0.2, "mmlu/acc (5-shot)": 0.5, "arc/acc": 0.3, "arc/acc (2)": 0.6}
+    assert read_scores(tmp_path) == (expected | {"law/acc (0-shot)": 0.1, "law/acc (5-shot)": 0.4}, [])
+
+
+@pytest.mark.parametrize("count, lost", [(1596, 0), (10_000, 2)])
+def test_the_totals_of_a_large_group_are_kept_first(tmp_path, count, lost):
+    parts = {f"part{i}": 0.3 for i in range(count)}
+    harness_results(tmp_path / "a.json", parts | {"group": 0.3}, groups={"group": list(parts)})
+    harness_results(tmp_path / "b.json", {"arc": 0.6})
+    scores, problems = read_scores(tmp_path)
+    assert list(scores)[:2] == ["group/acc", "arc/acc"] and len(scores) == count + 2 - lost
+    assert problems == ["there are more than 10,000 scores, so those from part9998/acc on are lost"] * bool(
+        lost
+    )
+
+
+def test_an_odd_value_raises_the_alert_and_keeps_the_sound_scores(hub, tmp_path):
+    publish(hub, """echo '{"a": 1, "b": {"yes": 1}}' > "$DILOCO_SCORES_PATH" """)
+    assert "'b' is not a number" in command_failure_in(hub.folder)
+    assert [one.scores for one in load_scores(tmp_path / "hub")] == [{"a": 1}] * 2
+
+
+def test_a_command_that_was_given_the_file_must_leave_scores(hub, monkeypatch):
+    monkeypatch.setattr(milestone_command, "_export_command", lambda one: ["mkdir", str(export_of(one))])
+    (hub.folder / "command.json").write_text("{}")
+    with following(MilestonesConfig(export=True, command=["echo", "{scores}"]), hub) as finish:
+        finish(lambda: False)
+    assert "has left no scores at step 2" in command_failure_in(hub.folder)
 
 
 def test_an_oversized_file_is_not_read(tmp_path):
     with open(tmp_path / "scores.json", "wb") as file:
         file.truncate(MOST_BYTES << 12)
-    with pytest.raises(ValueError, match="exceed 16 MiB"):
-        read_scores(tmp_path)
+    assert "exceed 16 MiB" in read_scores(tmp_path)[1][0]
 
 
 def test_names_stay_text(tmp_path, monkeypatch, capsys):
@@ -221,7 +265,7 @@ def test_names_stay_text(tmp_path, monkeypatch, capsys):
     Path("left").mkdir()
     Path("left/a.json").write_text(json.dumps({"=[red]</script>\x1b[2J\ud800": 0.5}))
     EventLog(0).start().join().train(3).write(Path("run"))
-    save_scores(Path("run/island-0"), [Scored(3, 300, read_scores(Path("left")))])
+    save_scores(Path("run/island-0"), [Scored(3, 300, read_scores(Path("left"))[0])])
     for command in (["status"], ["report", "--csv", "out.csv"]):
         assert dispatch([*command, "run"]) == 0
         out = capsys.readouterr().out

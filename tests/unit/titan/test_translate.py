@@ -81,6 +81,7 @@ OURS = (
     "training.chat_encoding",
     "checkpoint.allow_changes",
     "checkpoint.initial_load_amendments",
+    "checkpoint.initial_load_mixture",
     "checkpoint.initial_load_ignore",
     "validation.sequences",
     "job.require_hf_export",
@@ -172,6 +173,7 @@ TAKEN_ELSEWHERE = {
         "allow_changes": "ours",
         "slow_save_s": "ours",
         "initial_load_amendments": "ours",
+        "initial_load_mixture": "ours",
         "initial_load_ignore": "ours",
     },
     "activation_checkpoint": {

@@ -6,6 +6,7 @@ from typing import Any
 
 from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.defaults import AUTO_KEYS, BEGAN_UNWEIGHTED, KEPT_IN_SOURCES, SOURCES
+from torchtitan_diloco.config.folders import follow_pin
 from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.layers import Layer, combine
 from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
@@ -141,6 +142,7 @@ class DefaultLayer:
         configs = self._configs()
         for config in configs:
             expand_paths(config)
+            follow_pin(config)
         own = None if is_new else own_defaults(configs)
         return own or inherited_defaults(configs) or RunDefaults()
 

@@ -11,6 +11,7 @@ from copy import deepcopy
 from dataclasses import MISSING, dataclass, field, fields
 from typing import Any
 
+from torchtitan_diloco.config.folders import follow_pin
 from torchtitan_diloco.config.parsing.layers import Layer, Where, place
 from torchtitan_diloco.config.parsing.titan_02 import (
     FAULT_TOLERANCE_MOVED,
@@ -417,6 +418,7 @@ def for_island(config: RunConfig, number: int) -> RunConfig:
         for key, value in table.settings.items():
             put(own, OWN_KEY.get(key, key), deepcopy(value))
     own.data.apply_share()
+    follow_pin(own)
     return own
 
 

@@ -91,6 +91,9 @@ class DataSource:
     """Whether the documents of `prepare_from` begin with the BOS token that the tokenizer names "always", or only if the
     "tokenizer" adds it to a prompt too. With "tokenizer", an export keeps the original tokenizer. "auto" prepares a
     corpus in that way, and accepts an existing one that was prepared otherwise."""
+    seq_len: Annotated[int | None, AT_LEAST_1] = None
+    """The sequence length that the corpus is prepared for. If `training.seq_len` is a multiple of it, each sequence joins
+    consecutive rows; absent = `training.seq_len`. Token files fit any length."""
     present: Annotated[str, SHARD_RANGES] = ""
     """Shards this island may read, for instance "0-31,40"; "" = all. A shard is deferred until an island has it. The site
     still stores the whole corpus; see `divided` for a smaller copy."""

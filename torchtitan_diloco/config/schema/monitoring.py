@@ -13,11 +13,12 @@ from torchtitan_diloco.config.schema.ranges import (
     LONGEST_S,
     NOT_EMPTY,
     SECONDS,
+    TOKEN_COUNT,
     Agreed,
     at_least,
     between,
 )
-from torchtitan_diloco.config.schema.titan import LoaderConfig
+from torchtitan_diloco.config.schema.titan import Count, LoaderConfig
 from torchtitan_diloco.store.folder import IslandPaths
 
 QUEUE_S = 86400.0
@@ -161,11 +162,16 @@ class MilestonesConfig:
     """Steps of the run between two milestones; 0 = none. The hub keeps its first state at or after each multiple of the
     interval. An island keeps the global state from its first checkpoint at or after that step. Both keep the final state,
     even with 0."""
+    tokens: Annotated[Count | None, TOKEN_COUNT] = None
+    """Also keep a milestone at each multiple of these merged tokens, such as "500B". Like that of each stage's end, it is
+    never pruned. The hub keeps these, or without a hub each island. It needs a token budget."""
     keep: Annotated[int, at_least(2, 0), KEPT] = 6
-    """Number of milestones kept beside the final models; older ones are spaced further apart. 0 = all."""
+    """Number of milestones kept beside the final models and those of `tokens` and stages; older ones are spaced further
+    apart. 0 = all."""
     export: bool = False
-    """Export each milestone in Hugging Face's format to `milestones/exports/step-N`, and link the newest as `latest`. An
-    export is a mean of milestones while the learning rate is high, and is deleted with its milestone."""
+    """Export each milestone in Hugging Face's format to `milestones/exports/step-N`, and link the newest as `latest`. While
+    the learning rate is high, an export is a mean of milestones, except for those of `tokens` and stages. It is deleted with
+    its milestone."""
     command: list[str] = field(default_factory=list)
     """Program and arguments, run without a shell for each new milestone, with `DILOCO_MILESTONE_PATH` and
     `DILOCO_MILESTONE_STEP` in its environment. With `export`, it runs afterwards, and `{export}` and `{scores}` in an

@@ -358,6 +358,8 @@ class CheckpointConfig:
     """Load only the model from the initial checkpoint."""
     initial_load_amendments: bool = True
     """A branch that keeps its run's step also inherits the amendments of the settings that its file leaves unchanged."""
+    initial_load_mixture: bool = True
+    """Those amendments include the sources' weights; false = the branch trains with the weights in its file."""
     initial_load_ignore: list[str] = field(default_factory=list)
     """Tensors or modules of the initial weights to train without, such as "model.visual"; `*` matches any text."""
     allow_changes: list[str] = field(default_factory=list)

@@ -23,6 +23,8 @@ def broken_budget(config: RunConfig) -> Iterator[Broken]:
                 f'is not supported with semi_sync.method = "{config.semi_sync.method}"; remove it and set training.steps, '
                 f"or use one of {able}",
             )
+    if config.milestones.tokens:
+        yield from _broken_token_milestones(config)
     if config.training.cooldown_tokens is None:
         return
     for key in ("training.tokens", "lr_scheduler.decay_ratio", "lr_scheduler.total_steps"):
@@ -32,6 +34,30 @@ def broken_budget(config: RunConfig) -> Iterator[Broken]:
         yield (
             (COOLDOWN, "checkpoint.initial_load_model_only"),
             "continues the run in checkpoint.initial_load_path; set checkpoint.initial_load_model_only = false",
+        )
+
+
+def _broken_token_milestones(config: RunConfig) -> Iterator[Broken]:
+    key = "milestones.tokens"
+    is_hub_alone = (
+        bool(config.hub.dir) and not config.transport.traits.uses_hub
+    )  # the file of `hub init FOLDER`
+    if is_hub_alone:
+        return
+    if not config.semi_sync.traits.shared_anchor:
+        yield (
+            (key, "semi_sync.method"),
+            f'is not supported with semi_sync.method = "{config.semi_sync.method}"; use milestones.interval',
+        )
+    elif not (config.training.tokens or config.training.cooldown_tokens):
+        yield (
+            (key, "training.tokens"),
+            "needs a token budget; set training.tokens, or use milestones.interval",
+        )
+    elif not (config.checkpoint.enable or config.hub_holds_model):
+        yield (
+            (key, "checkpoint.enable"),
+            "needs checkpoint.enable = true, because no hub holds this run's state",
         )
 
 

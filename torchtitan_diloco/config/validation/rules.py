@@ -571,6 +571,11 @@ def _options_without_input(config: RunConfig) -> Iterator[Broken]:
         "bos": ("auto", "always"),
     }
     for i, source in enumerate(config.data.sources):
+        if source.seq_len and source.seq_len > 0 and config.training.seq_len % source.seq_len:
+            yield (
+                (f"data.sources[{i}].seq_len", "training.seq_len"),
+                f"({source.seq_len}) must divide training.seq_len ({config.training.seq_len}), which joins whole rows",
+            )
         for name, accepted in defaults.items():
             if not source.prepare_from and getattr(source, name) not in accepted:
                 yield (

@@ -344,7 +344,11 @@ def _validates_with_a_loader(config: RunConfig) -> bool:
 
 NEEDS = (
     Need(
-        ("checkpoint.initial_load_model_only", "checkpoint.initial_load_amendments"),
+        (
+            "checkpoint.initial_load_model_only",
+            "checkpoint.initial_load_amendments",
+            "checkpoint.initial_load_mixture",
+        ),
         "checkpoint.initial_load_path",
         lambda c: any(_anywhere(c, "checkpoint.initial_load_path")),
     ),

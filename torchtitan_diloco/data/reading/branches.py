@@ -11,17 +11,18 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.branches import SWITCH, BranchSettings, inheritance
+from torchtitan_diloco.config.branches import SWITCH, BranchSettings, Inheritance, inheritance
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
-from torchtitan_diloco.data.reading.held_out import split
+from torchtitan_diloco.data.reading.held_out import run_name, split
 from torchtitan_diloco.data.reading.samples import (
     held_out_placement,
     is_verified,
     origin_settings,
+    recorded_placement,
     reopen,
     saved_settings,
     spare_sources,
@@ -31,11 +32,12 @@ from torchtitan_diloco.data.reading.streams import NAME_LENGTH, shard_size
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.samples.assignment import split as split_shards
 from torchtitan_diloco.outer.samples.assignment import stream
-from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, former_names
+from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, Sources, former_names
 from torchtitan_diloco.store.folder import StepPaths
-from torchtitan_diloco.store.model_record import LONGEST_SEQUENCE
+from torchtitan_diloco.store.model_record import CORPORA, LONGEST_SEQUENCE
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,18 +225,58 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
     if config.data.sources and "dataloader" not in checkpoint.exclude_from_loading:
         order = SampleOrder(config.data.seed, config.data.shards, sources)
         yield from branch_positions(point, order, not checkpoint.initial_load_model_only)[1]
-    keeps_step = not (checkpoint.initial_load_model_only or "train_state" in checkpoint.exclude_from_loading)
-    if keeps_step and checkpoint.initial_load_amendments:
-        own = BranchSettings(
-            config.semi_sync, config.optimizer.lr, sources, plan_of(config), config.data.shared
+    inherited = _inherited(config, point, sources)
+    yield from inherited.warnings
+    if inherited.in_file:
+        yield Finding(
+            f"the branch inherits the run's amendments, as if its file had {' and '.join(inherited.in_file)}",
+            f"set {SWITCH} = false to drop them",
         )
-        inherited = inheritance(point, own)
-        yield from inherited.warnings
-        if inherited.in_file:
-            yield Finding(
-                f"the branch inherits the run's amendments, as if its file had {' and '.join(inherited.in_file)}",
-                f"set {SWITCH} = false to drop them",
-            )
+
+
+def keeps_step(config: RunConfig) -> bool:
+    """Return whether a branch counts on from the step and the tokens of its origin."""
+    checkpoint = config.checkpoint
+    return not (checkpoint.initial_load_model_only or "train_state" in checkpoint.exclude_from_loading)
+
+
+def _inherited(config: RunConfig, point: BranchPoint, sources: Sources) -> Inheritance:
+    checkpoint = config.checkpoint
+    if not (keeps_step(config) and checkpoint.initial_load_amendments):
+        return Inheritance()
+    own = BranchSettings(
+        config.semi_sync,
+        config.optimizer.lr,
+        sources,
+        plan_of(config),
+        config.data.shared,
+        checkpoint.initial_load_mixture,
+    )
+    return inheritance(point, own)
+
+
+def inherited_weights(config: RunConfig, point: BranchPoint) -> dict[str, float]:
+    """Return, by path, the weights that an island's job takes from its origin instead of its file. Raises UserError."""
+    ready = {one["path"]: (name, one) for name, one in _ready_sources(config).items()}
+    recorded = recorded_names(point)
+    sources = {}
+    for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
+        # A corpus that is only at the sites is taken to be the one that the origin had under its path.
+        described = {"path": source.path, "weight": weight, "setting": source.weight}
+        name, entry = ready.get(source.path, (recorded.get(source.path, source.path), described))
+        sources[name] = entry
+    _, weights = _inherited(config, point, sources).changes.get(WEIGHTS, ({}, {}))
+    return {entry["path"]: weights[name] for name, entry in sources.items() if name in weights}
+
+
+def recorded_names(point: BranchPoint) -> dict[str, str]:
+    """Return the name in streams and amendments of each source that the origin's model record identifies, by path."""
+    settings = point.settings()
+    return {
+        path: run_name(identity, settings["data"]["held_out"], recorded_placement(settings))
+        for path, identity in settings.get(CORPORA, {}).items()
+        if identity["digest"]
+    }
 
 
 def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:

@@ -25,7 +25,8 @@ _TEXT_SUFFIXES = frozenset({".txt", ".jsonl", ".parquet"})
 
 def corpus_problems(config: RunConfig) -> Iterator[str]:
     """Yield a message for each corpus that is damaged, or was made for another sequence length or tokenizer."""
-    tokenizer, seq_len = config.model.hf_assets_path, config.training.seq_len
+    tokenizer = config.model.hf_assets_path
+    lengths = {f"data.sources[{i}].path": source.seq_len for i, source in enumerate(config.data.sources)}
     for setting, path in _token_sources(config):
         try:
             _check_token_files(config, path, setting)
@@ -36,6 +37,7 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
             continue
         from torchtitan_diloco.data.preparing.sources import check_fits, check_seq_len
 
+        seq_len = lengths.get(setting) or config.training.seq_len
         try:
             manifest = load_manifest(path, setting=setting)
             if os.access(assets.resolve(tokenizer) / "tokenizer.json", os.R_OK):
@@ -271,9 +273,15 @@ def initial_load_warnings(config: RunConfig) -> list[str]:
     from torchtitan_diloco.data.reading.branches import branch_warnings  # slow: imports Arrow
 
     try:
-        return branch_warnings([with_cooldown(view) for view in views])
+        found = branch_warnings(views)
     except UserError as error:  # an island with a checkpoint of its own does not need it
-        return [Finding.of(error)]
+        found = [Finding.of(error)]
+    for view in views:  # the origin of one island may be elsewhere, which must not hide the others' warnings
+        try:
+            with_cooldown(view)
+        except UserError as error:
+            found.append(Finding.of(error))
+    return found
 
 
 def _token_sources(config: RunConfig) -> Iterator[tuple[str, str]]:

@@ -16,6 +16,7 @@ from torchtitan_diloco.config.stages import plan_of, stage_names
 from torchtitan_diloco.data.corpus import Corpus, Samples, Sequences
 from torchtitan_diloco.data.divided.index import typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
+from torchtitan_diloco.data.reading.joined import JoinedRows
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import shares_of
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents
@@ -190,7 +191,8 @@ def reframed(samples: Samples, tokenizer_dir: str | Path, bos: bool | None) -> S
         sample_framing(samples.files, vocabulary)
         if isinstance(samples, TokenCorpus)
         else _prepared(
-            vocabulary, not isinstance(samples, Corpus) or samples.manifest.tokenizer.bos_id is not None
+            vocabulary,
+            not isinstance(samples, Corpus | JoinedRows) or samples.manifest.tokenizer.bos_id is not None,
         )
     )
     return samples if own is None or own.has_bos == bos else Reframed(samples, vocabulary, bos)

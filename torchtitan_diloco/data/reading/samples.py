@@ -20,6 +20,7 @@ from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import EVERYTHING, is_divided, load_division, typical_part
 from torchtitan_diloco.data.divided.parts import DividedCorpus, checked_parts, repeats_across_parts
 from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
+from torchtitan_diloco.data.reading.joined import JoinedRows
 from torchtitan_diloco.data.selection import CopiedFiles
 from torchtitan_diloco.data.site.building import Builder
 from torchtitan_diloco.data.site.due_sources import due_paths, is_small
@@ -212,7 +213,8 @@ def open_samples(source: DataSource, tokenizer_dir: str | Path, seq_len: int) ->
             )
         return corpus
     source_digest(source, tokenizer_dir, seq_len)
-    return open_corpus(Path(source.path))
+    rows = open_corpus(Path(source.path))
+    return rows if rows.manifest.seq_len == seq_len else JoinedRows(rows, seq_len)
 
 
 def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> str:
@@ -234,7 +236,7 @@ def _open_divided(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -
         Builder(tokenizer_dir, seq_len).build(source)
     folders = checked_parts(source.path, source.share, scan=True)
     parts = {
-        number: open_samples(DataSource(path=str(folder)), tokenizer_dir, seq_len)
+        number: open_samples(DataSource(path=str(folder), seq_len=source.seq_len), tokenizer_dir, seq_len)
         for number, folder in folders.items()
     }
     division = load_division(source.path)

@@ -412,7 +412,7 @@ class HubRun:
             return
         step = step_at(self.clock, self.state.slot)
         # A milestone and the final state do not wait for the save interval.
-        at_once |= self.store.needs_save(step) or self.is_done
+        at_once |= self.store.needs_save(step, self.state) or self.is_done
         if interval_s := self._disk.save_interval_s:
             is_due = at_once or self._now() - self._saved_at >= interval_s
             # A save can wait only while a restarted hub could replay the log from the previous one.

@@ -34,6 +34,7 @@ class HubFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._table, self._cert, self._key = TOKENS, CERT, KEY  # absolute, or relative to the folder
+        self.site_token, self.site_ca = SITE_TOKEN, CA_CERT
 
     def site(self, island: int) -> Path:
         return self.path / SITES / island_name(island)
@@ -107,7 +108,7 @@ class HubFolder:
                 )
             # A hub does not accept an empty table.
             self._write({self._table: tomli_w.dumps(tokens or {OPERATOR: new_token()})})
-            (self.site(island) / SITE_TOKEN).unlink(missing_ok=True)
+            (self.site(island) / self.site_token).unlink(missing_ok=True)
 
     def renew(self, days: int, more_hosts: Sequence[str] = ()) -> Identity:
         """Replace the hub's certificate. It keeps its key and its authority, so the sites need nothing new."""

@@ -245,7 +245,9 @@ def stored_variables(file: Path) -> list[str]:
         return []
 
 
-def unit_text(run: str, file: Path, written_paths: Iterable[str], folder: Path = Path()) -> str:
+def unit_text(
+    run: str, file: Path, written_paths: Iterable[str], folder: Path = Path(), log: str = LOG_FILE
+) -> str:
     """Return a unit that serves ``file`` from the working directory, with this interpreter.
 
     Args:
@@ -267,7 +269,7 @@ def unit_text(run: str, file: Path, written_paths: Iterable[str], folder: Path =
         ),
         environment="\n".join(f"Environment={_quoted(variable)}" for variable in variables),
         private=_escaped(_glob_escaped(private)),  # systemd reads it as a glob
-        log=_escaped(os.path.abspath(LOG_FILE)),
+        log=_escaped(os.path.abspath(log)),
         replaced=EXIT_REPLACED,
     )
 

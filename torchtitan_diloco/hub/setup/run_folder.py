@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 import tomli
 import tomli_w
 
+from torchtitan_diloco.config.branches import is_branch
 from torchtitan_diloco.config.defaults import bind_for
 from torchtitan_diloco.config.folders import hub_folder
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
@@ -30,10 +31,18 @@ from torchtitan_diloco.net.reachability import needs_hub
 from torchtitan_diloco.net.tokens import OPERATOR, READER
 from torchtitan_diloco.store.folder import island_name
 from torchtitan_diloco.store.hub_state import owner_of
+from torchtitan_diloco.util.files import with_ending
 
 
 class RunHubFolder(HubFolder):
-    """The folder that holds ``hub.tokens``. The constructor and all methods raise UserError."""
+    """The folder that holds ``hub.tokens``. The constructor and all methods raise UserError.
+
+    A branch shares the sites' folders with the run that it comes from, so its files there have its name in theirs.
+
+    Attributes:
+        is_guest: Whether the run is a branch in the folder of another run, whose credentials it then uses.
+        suffix: The ending of the names that the other run has too, such as that of the sites' commands.
+    """
 
     def __init__(self, run: Resolved) -> None:
         require_expanded(run.config, hub_paths(run.config))
@@ -42,6 +51,20 @@ class RunHubFolder(HubFolder):
         super().__init__(Path(hub.tokens).parent)
         self._table = Path(hub.tokens).name
         self._cert, self._key = (str(Path(file).absolute()) for file in (hub.cert, hub.key or hub.cert))
+        own = f"-{run.config.job.name}" if is_branch(run.config) else ""
+        self.is_guest = bool(own) and self._other_run() is not None
+        # Sites keep the names with which they were set up.
+        tokens = (self.path / SITES).glob(f"{island_name('*')}/{with_ending(SITE_TOKEN, '*')}")
+        ending = min((file.stem.removeprefix(Path(SITE_TOKEN).stem) for file in tokens), default=own)
+        self.site_token = with_ending(SITE_TOKEN, ending)
+        self.site_ca = with_ending(CA_CERT, ending)
+        self.suffix = own if self.is_guest else ending
+
+    def files_for(self, island: int) -> Path:
+        """Return the folder whose files are copied to an island's site."""
+        if not self.is_guest:
+            return self.site(island)
+        return self.path / f"{SITES}{self.suffix}" / island_name(island)
 
     @property
     def has_authority(self) -> bool:
@@ -89,14 +112,20 @@ class RunHubFolder(HubFolder):
                     f"{self.path / used[0]} would be replaced; remove it, or restore {self._table} beside it"
                 )
             tokens = {OPERATOR: new_token(), READER: new_token()} if is_new else self._tokens()
+            if self.is_guest and (new := [island for island in sites if island_name(island) not in tokens]):
+                raise UserError(
+                    f"island {new[0]} has no token, and a branch uses those of the run in this folder; run `hub add` "
+                    f"with that run's file, or copy {self._run.path.name} to a folder of its own and run `hub init` there"
+                )
             tokens = {island_name(island): new_token() for island in sites} | tokens
             hub = self._certify([*named, *hosts], days) if self.has_authority else None
             self._write({self._table: tomli_w.dumps(tokens), **files})
             self._write_roles(tokens)
-            authority = {CA_CERT: (self.path / CA_CERT).read_bytes()} if hub else {}
+            authority = {self.site_ca: (self.path / CA_CERT).read_bytes()} if hub else {}
             for island, own in sites.items():
-                token = {SITE_TOKEN: f"{tokens[island_name(island)]}\n"}
-                self._write({**own, **token, **authority}, self.site(island))
+                token = {self.site_token: f"{tokens[island_name(island)]}\n"}
+                credentials = {} if self.is_guest else {**token, **authority}
+                self._write({**own, **credentials}, self.files_for(island))
         return hub
 
     def _certify(self, hosts: list[str], days: int) -> Identity:
@@ -132,18 +161,26 @@ class RunHubFolder(HubFolder):
             )
 
     def _refuse_other_run(self) -> None:
-        """The sites' commands and the backup script serve one run. A run that has changed its name keeps its file's."""
+        """The sites' commands and the backup script serve one run, apart from its branches."""
+        if self.is_guest or not (other := self._other_run()):
+            return
+        name, file = other
+        raise UserError(
+            f"{file.parent} belongs to the run {name}, whose commands this would replace; copy "
+            f"{self._run.path.name} to a folder of its own, and run `hub init` there. If that run is over, "
+            f"delete {self.path / SITES / island_name('*') / file.name} instead"
+        )
+
+    def _other_run(self) -> tuple[str, Path] | None:
+        """Return the name and a file of another run in the sites' folders. A renamed run keeps its file's name."""
         for file in sorted((self.path / SITES).glob(f"{island_name('*')}/*.toml")):
             try:
                 name = tomli.loads(file.read_text("utf-8-sig"))["job"]["name"]
             except (OSError, ValueError, LookupError, TypeError):
                 continue  # `hub init` has not written it
             if name != self._run.config.job.name and file.name != self._run.path.name:
-                raise UserError(
-                    f"{file.parent} belongs to the run {name}, whose commands this would replace; copy "
-                    f"{self._run.path.name} to a folder of its own, and run `hub init` there. If that run is over, "
-                    f"delete {self.path / SITES / island_name('*') / file.name} instead"
-                )
+                return name, file
+        return None
 
     def _settings(self) -> tuple[str, int]:
         config = self._run.config

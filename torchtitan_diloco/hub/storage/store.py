@@ -70,6 +70,7 @@ class DiskPolicy:
     backlog_bytes: int = 4096 << 20
     milestone_interval: int = 0
     milestones_kept: int = 0
+    milestone_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +119,7 @@ class Store:
         """Return an equal tensor that takes disk space instead of memory, if there is a disk. Raises OSError."""
         return tensor
 
-    def needs_save(self, step: int) -> bool:
+    def needs_save(self, step: int, state: OuterState) -> bool:
         """Note the run's progress, and return whether the milestones need a save regardless of the save interval."""
         return False
 
@@ -190,10 +191,13 @@ class FileStore(Store):
         except OSError as error:
             raise unwritable(folder, error, "hub.dir") from None
         disk = disk or DiskPolicy()
-        self._milestones = HubMilestones(folder, self._parts, disk.milestone_interval, disk.milestones_kept)
+        self._milestones = HubMilestones(
+            folder, self._parts, disk.milestone_interval, disk.milestones_kept, disk.milestone_tokens
+        )
         self._had_milestones = bool(self.milestones())
         self._step: int | None = None  # of the next manifest
         self._is_final = False  # likewise
+        self._tokens = 0  # likewise
         self._versions = -1  # committed versions in the last save that was asked for
         self._generation = 0  # of that save, and so of the journal's next line
         self._published_generation = 0  # of the manifest on the disk
@@ -341,8 +345,8 @@ class FileStore(Store):
             raise unwritable(self._folder, error, "hub.dir") from None
         self._check_epoch()  # a hub that was started meanwhile may have read the journal without this line
 
-    def needs_save(self, step: int) -> bool:
-        return self._milestones.crosses(step)
+    def needs_save(self, step: int, state: OuterState) -> bool:
+        return self._milestones.crosses(step, state.merged_tokens, state.amendments)
 
     def save(self, run: Snapshot, at_once: bool = False) -> None:
         self.writes.submit(self._check_epoch)
@@ -374,6 +378,7 @@ class FileStore(Store):
             self._step = run.step
             self._asked = self._asked + 1
             self._is_final = run.is_final
+            self._tokens = run.state.merged_tokens
             self._pending = {
                 "format": FORMAT,
                 "epoch": self.epoch,
@@ -419,6 +424,7 @@ class FileStore(Store):
                 self._pending = None
                 step = self._step
                 is_final = self._is_final
+                tokens = self._tokens
                 taken = self._asked
                 # Begin with the fragment that is replaced next.
                 slot = manifest["state"]["slot"]
@@ -430,7 +436,7 @@ class FileStore(Store):
                 self._publish(manifest)
                 self._unsaved = None
                 if step is not None:
-                    self._milestones.offer(step, manifest, is_final)
+                    self._milestones.offer(step, manifest, is_final, tokens)
             except (OSError, UserError) as error:
                 # The previous snapshot is intact, and the journal records the missing commits.
                 named = error if isinstance(error, UserError) else unwritable(self._folder, error, "hub.dir")

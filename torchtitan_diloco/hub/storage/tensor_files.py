@@ -5,7 +5,7 @@ The files are immutable, one for each version of each part, and have a checksum.
 
 import logging
 import shutil
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -18,6 +18,7 @@ from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import tensor_files
 from torchtitan_diloco.outer.digest import Checksum
+from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.lineage import first_step
 from torchtitan_diloco.outer.spec import FINGERPRINT, MANIFEST, identity_differences, identity_in
 from torchtitan_diloco.outer.tensor_files import mapped_copy
@@ -128,13 +129,14 @@ class HubMilestones:
         record: The model record that an island has sent, or that the newest milestone has.
     """
 
-    def __init__(self, root: Path, parts: TensorFiles, interval: int, keep: int) -> None:
+    def __init__(self, root: Path, parts: TensorFiles, interval: int, keep: int, tokens: int = 0) -> None:
         self.folder = HubPaths(root).milestones
         self.failure = ""
         self._root = root
         self._parts = parts
-        self._writer = MilestoneWriter(self.folder, interval, keep)
+        self._writer = MilestoneWriter(self.folder, interval, keep, tokens)
         self._step = 0
+        self._tokens = 0
         self.record: ModelRecord | None = None
         for newest in list_milestones(self.folder)[-1:]:
             with suppress(UserError):  # an island sends it again
@@ -150,18 +152,25 @@ class HubMilestones:
         recorded = {each["digest"] for each in self.record.settings.get(CORPORA, {}).values()}
         return not recorded > set(settings.get(MANIFEST, ()))
 
-    def crosses(self, step: int) -> bool:
-        """Note the run's progress, and return whether it has entered another interval or gone back. Does no I/O."""
+    def crosses(self, step: int, tokens: int, amendments: Sequence[Amendment]) -> bool:
+        """Note the run's progress, and return whether it has entered another interval, passed a token mark or gone back.
+
+        It does no I/O.
+        """
         interval = self._writer.interval
         before = self._step
         self._step = step
-        return bool(interval) and (step // interval != before // interval or step < before)
+        marks = self._writer.marks_between(self._tokens, tokens, amendments)
+        self._tokens = tokens
+        return bool(marks or (interval and (step // interval != before // interval or step < before)))
 
-    def offer(self, step: int, manifest: Mapping[str, Any], is_final: bool = False) -> None:
+    def offer(self, step: int, manifest: Mapping[str, Any], is_final: bool = False, tokens: int = 0) -> None:
         """Keep the state that was just saved if a milestone is due. After a failure, the next save tries again."""
         try:
             fill = partial(self._link, step, manifest)
-            written = self._writer.offer(step, fill, is_final, first_step(manifest["state"]))
+            state = manifest["state"]
+            marks = self._writer.due_marks(step, tokens, state)
+            written = self._writer.offer(step, fill, is_final, first_step(state), tokens, marks)
         except OSError as error:
             why = unwritable(self.folder, error, "hub.dir")
             self.failure = f"the milestone of step {step} is not saved: {why}"

@@ -239,6 +239,8 @@ class SummaryBuilder(Struct):
         summary.latest_losses, self._norms = [], {}
         summary.latest_held_out = [sample for sample in summary.latest_held_out if sample.step <= step]
         summary.validated_since = min(summary.validated_since, step + 1)
+        if summary.mixed_since > step:  # the island reports its earlier mixture again
+            summary.mixture = {}
         summary.mixed_since = min(summary.mixed_since, step + 1)
         if (summary.milestone_step or 0) > step:
             summary.milestone_step = None
@@ -507,8 +509,8 @@ class SummaryBuilder(Struct):
             losses = point.losses - before.losses
             summary.loss = (point.loss_sum - before.loss_sum) / losses if losses > 0 else None
             summary.budget, self._lost_count = None, True  # until the island reports its merged tokens again
-        begun = [stage for stage in summary.begun_stages if (stage.step or 0) <= step]
-        self._stages(records.Stages(t=summary.totals.t, stages=begun))
+        stages = [one if (one.step or 0) <= step else replace(one, step=None) for one in summary.stages]
+        self._stages(records.Stages(t=summary.totals.t, stages=stages))
         if (summary.checkpoint_step or 0) > step:
             summary.checkpoint_t = summary.checkpoint_step = None
         summary.merges, summary.contributed, summary.contributions, summary.digest = [], None, {}, None

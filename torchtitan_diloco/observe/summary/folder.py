@@ -10,7 +10,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from copy import deepcopy
@@ -39,12 +39,15 @@ from torchtitan_diloco.observe.summary.model import (
     Totals,
 )
 from torchtitan_diloco.observe.token_counts import TokenCounts, total_counts
+from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.amendment_requests import unsent_scale
 from torchtitan_diloco.store.events import ALL_REJECTED
 from torchtitan_diloco.store.folder import ANY_ISLAND, HubPaths, IslandPaths, RunPaths
 from torchtitan_diloco.store.migrations import records as migrations
-from torchtitan_diloco.store.rollbacks import requested_rollbacks
+from torchtitan_diloco.store.milestones import tokens_in
+from torchtitan_diloco.store.rollbacks import Snapshot, newest_request, requested_rollbacks
 from torchtitan_diloco.store.scores import load_scores, not_rolled_back, one_history
 from torchtitan_diloco.util.files import write_whole
 
@@ -96,7 +99,11 @@ class RunFolder:
         run.expect()
         self._add_configuration(run)
         self._add_corrections(run)
+        known = {island: max(one.rollbacks, default=0) for island, one in run.summaries().items()}
         reconcile(run, requested_rollbacks(self._path))
+        with suppress(UserError):  # the island that follows a damaged request reports it
+            if request := newest_request(self._path):
+                _count_from(run, request, known)
         if not run.islands:
             raise NotARun(f"{self._path} has no {ANY_ISLAND.events}; {self._remedy()}")
         return run
@@ -282,6 +289,28 @@ def reconcile(run: Run, requested: Iterable[Rollback] = ()) -> None:
     for island, report in run.islands.items():
         if (watch := run.watch_of(island)) and watch.is_unmerged:
             run.islands[island] = replace(report, unmerged_s=watch.unmerged_s)
+
+
+def _count_from(run: Run, request: Snapshot, followed: Mapping[int, int]) -> None:
+    """Give a requested rollback's tokens to the hub and the islands that have yet to follow it.
+
+    ``followed`` has the latest generation that each island has followed.
+    """
+    rollback = request.rollbacks[-1]
+    merged = tokens_in(request.outer, request.files)
+    budget = AgreedBudget.of(agreed_in(request.outer)).tokens
+    if run.hub_state and max(run.hub_state.rollbacks, default=0) < rollback.generation:
+        run.hub_state = replace(
+            run.hub_state,
+            last_slot=rollback.slot - 1 if rollback.slot else None,
+            merged_tokens=merged,
+            budget_tokens=budget,
+            rollbacks={each.generation: each.step for each in request.rollbacks},
+            is_done=False,
+        )
+    for island, summary in run.summaries().items():
+        if budget and followed[island] < rollback.generation:
+            summary.budget = budget, merged  # `reconcile` has made this summary a copy
 
 
 def rolled_back(island: int, summary: Summary, step: int) -> Summary:

@@ -21,6 +21,7 @@ COLUMNS = (
     Column("step", "step", count),
     Column("tokens", "merged tokens", count),
     Column("value", "value", score),
+    Column("model", "model"),
 )
 
 
@@ -30,6 +31,8 @@ def score_table(status: Row) -> Table:
     columns = [Column("score", "score")]
     for one in latest:
         title = f"step {one['step']:,}" if one["tokens"] is None else f"{short_count(one['tokens'])} tokens"
+        if averaged := one.get("averaged_steps"):
+            title += f" (mean of {len(averaged)})"
         columns.append(Column(str(one["step"]), title, score))
     names = dict.fromkeys(name for one in reversed(latest) for name in one["scores"])
     rows = [{"score": name} | {str(one["step"]): one["scores"].get(name) for one in latest} for name in names]
@@ -39,7 +42,14 @@ def score_table(status: Row) -> Table:
 def score_rows(runs: Sequence[Run]) -> list[Row]:
     """Return a row of `COLUMNS` for each score of each milestone."""
     return [
-        {"run": run.name, "score": name, "step": one.step, "tokens": one.tokens, "value": value}
+        {
+            "run": run.name,
+            "score": name,
+            "step": one.step,
+            "tokens": one.tokens,
+            "value": value,
+            "model": one.model,
+        }
         for run in runs
         for one in run.scores
         for name, value in one.scores.items()
@@ -59,7 +69,8 @@ def score_charts(runs: Sequence[Run]) -> Iterator[Json]:
     def marks(run: Run, name: str) -> Iterator[Mark]:
         for one in run.scores:
             if (value := one.scores.get(name)) is not None:
-                yield one.tokens if has_tokens else one.step, value, f"step {one.step:,}<br>{score(value)}"
+                text = "<br>".join(filter(None, [f"step {one.step:,}", one.model, score(value)]))
+                yield one.tokens if has_tokens else one.step, value, text
 
     names = list(dict.fromkeys(name for one in scored for name in one.scores))
     stages = [

@@ -118,7 +118,15 @@ def run_status(run: Run) -> dict[str, Any]:
         **completion.budget_fields(run),
         **completion.stage_fields(run),
         "islands": islands,
-        "scores": [{"step": one.step, "tokens": one.tokens, "scores": one.scores} for one in run.scores],
+        "scores": [
+            {
+                "step": one.step,
+                "tokens": one.tokens,
+                "averaged_steps": one.averaged_steps,
+                "scores": one.scores,
+            }
+            for one in run.scores
+        ],
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
     }

@@ -128,7 +128,9 @@ def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
         if not listed.name:
             sources[listed.stage_name] = {"path": listed.path, "weight": 0.0, "setting": 0.0}
     is_shared = bool(setup.settings.get("data.shared"))
-    return BranchSettings(setup.config, _own_lr(checkpoints), sources, setup.stages, is_shared)
+    return BranchSettings(
+        setup.config, _own_lr(checkpoints), sources, setup.stages, is_shared, checkpoints.inherits_mixture
+    )
 
 
 def _require_floating_point(checkpoints: WarmStart, setup: Setup) -> None:

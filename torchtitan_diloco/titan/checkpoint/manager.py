@@ -32,6 +32,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.island.tensors import model_parameters
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
+from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store import rollbacks
 from torchtitan_diloco.store.branch_point import RECORD
@@ -117,6 +118,8 @@ class IslandCheckpointManager(WarmStart):
         self._last = False
         self._rolled_back = False  # and not saved since
         self._is_requested = False
+        self._writer: MilestoneWriter | None = None
+        self._merged: int | None = None  # the run's tokens after the last step
         self.asked_step = (-1, False)
         """``load_step``, and whether this incarnation has loaded it."""
         self.has_hub = False
@@ -175,9 +178,19 @@ class IslandCheckpointManager(WarmStart):
         publisher: int | None = None,
     ) -> None:
         """Make milestones of the checkpoints; see ``IslandMilestones``. Call after ``connect``."""
+        folder = Path(self.folder) / MILESTONES
+        self._writer = writer = MilestoneWriter(folder, config.interval, config.keep, config.tokens or 0)
         if self.enable and self._ranks.rank == 0 and self.trace is not None:
-            writer = MilestoneWriter(Path(self.folder) / MILESTONES, config.interval, config.keep)
-            self._saving.milestones = IslandMilestones(writer, progress, self.trace, last_step, publisher)
+            self._saving.milestones = IslandMilestones(
+                writer, progress, self.trace, last_step, publisher, keeps_marks=not self.has_hub
+            )
+
+    def note_merged(self, tokens: int, amendments: Sequence[Amendment]) -> None:
+        """Save after this step if the run has passed a token mark, whose milestone needs a checkpoint. Call on all ranks."""
+        before = tokens if self._merged is None else self._merged
+        self._merged = tokens
+        if self._writer and not self.has_hub and self._writer.marks_between(before, tokens, amendments):
+            self.request_save()
 
     def keep_final_milestone(self, step: int) -> None:
         """Make a milestone of the run's final checkpoint, which is saved synchronously."""

@@ -38,6 +38,7 @@ class IslandMilestones:
         progress: Converts the island's step to run progress.
         last_step: Returns the island's step at which the run ends. The milestone of that step waits for ``keep_final``.
         publisher: The island that publishes the milestones, if it is another one.
+        keeps_marks: Whether the island keeps the milestones of token marks, which a hub does otherwise.
     """
 
     def __init__(
@@ -47,10 +48,12 @@ class IslandMilestones:
         trace: Trace,
         last_step: Callable[[], float] = lambda: math.inf,
         publisher: int | None = None,
+        keeps_marks: bool = False,
     ) -> None:
         self._writer, self._progress, self._trace = writer, progress, trace
         self._last_step = last_step
         self._publisher = publisher
+        self._keeps_marks = keeps_marks
         self._thread = ThreadPoolExecutor(1, "milestone")
         self._last: Future[None] | None = None
         self._failed = False
@@ -101,7 +104,11 @@ class IslandMilestones:
             if is_final:
                 self._discard_earlier_state(step, marker, description.get("outer"))
             fill = partial(_link, checkpoint, marker, description)
-            written = self._writer.offer(step, fill, is_final, first_step(description.get("outer")))
+            outer = description.get("outer")
+            tokens, _ = description.get("own", {}).get("merged", (None, None))
+            has_marks = self._keeps_marks and outer and tokens
+            marks = self._writer.due_marks(step, tokens, outer) if has_marks else range(0)
+            written = self._writer.offer(step, fill, is_final, first_step(outer), tokens, marks)
         except OSError as error:
             self._failed = True
             why = unwritable(self._writer.folder, error, "checkpoint.folder")

@@ -70,6 +70,7 @@ class WarmStart(CheckpointManager):
         """Other parts of the model's identity that may differ from the initial checkpoint's."""
 
         initial_load_amendments: bool = True
+        initial_load_mixture: bool = True
         """Whether a branch inherits its run's amendments."""
 
         initial_load_ignore: list[str] = field(default_factory=list)
@@ -101,6 +102,10 @@ class WarmStart(CheckpointManager):
     @property
     def inherits_amendments(self) -> bool:
         return self._config.initial_load_amendments
+
+    @property
+    def inherits_mixture(self) -> bool:
+        return self._config.initial_load_mixture
 
     def _load(self, step: int = -1) -> bool:
         path = self.initial_load_path or (self.sd_adapter.hf_assets_path if self.initial_load_in_hf else None)

@@ -80,6 +80,7 @@ from torchtitan_diloco.workflows.check.preflight.gloo import require_free_port
 from torchtitan_diloco.workflows.check.preflight.paths import place_probes
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
 from torchtitan_diloco.workflows.check.warm_start import warm_start_findings
+from torchtitan_diloco.workflows.plan.branches import as_branch
 from torchtitan_diloco.workflows.plan.length import estimated_clock_warnings
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape, parameter_count
 from torchtitan_diloco.workflows.plan.shares import (
@@ -456,7 +457,8 @@ def estimates(run: Subject) -> Iterator[str]:
     yield from merging_warnings(config, parameter_count(config))
     yield from estimated_clock_warnings(config, file)
     yield from share_warnings(shares)
-    yield from epoch_warnings(source_uses(config, estimated_island_tokens(config, file)))
+    trained = as_branch(config)
+    yield from epoch_warnings(source_uses(trained, estimated_island_tokens(trained, file)))
 
 
 def _errors(messages: Iterable[str]) -> Iterator[Finding]:

@@ -34,6 +34,7 @@ from torchtitan_diloco.config.validation.consistency import (
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import run_name, split
+from torchtitan_diloco.data.reading.joined import joined_digest
 from torchtitan_diloco.data.reading.listed import (
     REMEDY,
     ListedSource,
@@ -52,7 +53,7 @@ from torchtitan_diloco.data.reading.samples import (
     recorded_placement,
     spare_sources,
 )
-from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, weights_of
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.site.facts import described_corpora
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
@@ -100,6 +101,7 @@ from torchtitan_diloco.outer.history.stages import (
 from torchtitan_diloco.outer.samples.leases import ELASTIC
 from torchtitan_diloco.outer.spec import CORPUS_FACTS, MANIFEST, OPTIONAL
 from torchtitan_diloco.store.amendment_requests import asked
+from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import HubPaths, StepPaths
 from torchtitan_diloco.store.hub_state import stored_manifest
 from torchtitan_diloco.store.model_record import CORPORA, ModelRecord
@@ -352,6 +354,24 @@ def config_in_effect(config: RunConfig) -> RunConfig:
     return config
 
 
+def weights_at(config: RunConfig, point: BranchPoint) -> list[float]:
+    """Return the weights that a state of the run has in effect for the sources of an island's file."""
+    recorded = point.settings().get(CORPORA, {})
+    paths = config.data.paths
+    corpora = _corpora(config) | recorded
+    if len(recorded) == len(paths) and recorded.keys().isdisjoint(
+        paths
+    ):  # the site has expanded or renamed them
+        corpora = dict(zip(paths, recorded.values(), strict=True))
+    # The state has given no weight to a source that was added to the file since.
+    known = {path: corpora.get(path, {"digest": "", "sequences": 0}) for path in paths}
+    is_identified = all(known[source.path]["digest"] for source in config.data.sources if source.weight)
+    if WEIGHTS not in point.amended() and is_identified:  # this machine need not have the corpora's sizes
+        return weights_of(config.data.sources, [known[path]["sequences"] for path in paths])
+    amended = Amended(config, point.amendments, {}, _listed(config, known) if is_identified else ())
+    return list(amended.in_effect()[WEIGHTS])
+
+
 def _is_of_run(hub: Described, config: RunConfig) -> bool:
     return bool(hub and hub["terms"]["run_id"] == config.job.name and config.semi_sync.traits.shared_anchor)
 
@@ -424,7 +444,9 @@ def _corpora(config: RunConfig) -> Identities:
         with suppress(UserError, OSError):  # other checks report a missing or damaged corpus
             if not (source.has_parts or is_token_source(source.path)):
                 manifest = load_manifest(source.path)
-                found[source.path] = {"digest": manifest.digest, "sequences": manifest.counts.sequences}
+                rows = config.training.seq_len // (source.seq_len or config.training.seq_len)
+                digest = joined_digest(manifest.digest, rows)
+                found[source.path] = {"digest": digest, "sequences": manifest.counts.sequences // rows}
             elif (source.has_parts or not source.prepare_from) and is_verified(source.path):
                 samples = open_samples(
                     replace(source, share="", prepare_from=""),

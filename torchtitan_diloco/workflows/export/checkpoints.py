@@ -24,7 +24,7 @@ from torchtitan_diloco.observe.reading import latest_event, read_state
 from torchtitan_diloco.observe.summary.folder import load_hub_state
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import Fragment, Piece
-from torchtitan_diloco.outer.history.lineage import first_step, is_ancestor, tokens_of
+from torchtitan_diloco.outer.history.lineage import is_ancestor, tokens_of
 from torchtitan_diloco.outer.history.rollback import generation_of, is_discarded, rollbacks_of
 from torchtitan_diloco.outer.spec import FROZEN
 from torchtitan_diloco.store import commit_marker
@@ -42,6 +42,7 @@ from torchtitan_diloco.store.milestones import (
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.store.outer_state import parts_by_tensor
 from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, requested_rollbacks
+from torchtitan_diloco.workflows.export.mixture_window import mixture_start
 
 AT_ONCE = 1 << 24
 """Values that are read at once."""
@@ -52,8 +53,8 @@ LOST = "its history has lost against one with more tokens, with which the run ha
 Average = int | Literal["auto"]
 
 AVERAGED_SHARE = Fraction(1, 3)
-"""The share of the run's own steps that "auto" covers at the peak learning rate. A count would not do, because older
-milestones are further apart."""
+"""The share of the run's own steps with its present mixture that "auto" covers at the peak learning rate. A count would
+not do, because older milestones are further apart."""
 LOW_RATE = 0.5
 """The share of the peak learning rate at which that window has shrunk to nothing."""
 WIDEST_AVERAGED_SHARE = 0.6
@@ -360,7 +361,7 @@ def newest_mean(
     history = _history(run, config, island, step, hub)
     last = history[-1]
     steps = [one.step for one in history]
-    began = first_step(last.outer["outer"])
+    began = mixture_start([one.milestone for one in history if one.milestone])
     is_decayed = False
     if count == "auto":
         share = _averaged_share(last)
@@ -370,6 +371,11 @@ def newest_mean(
         raise UserError(
             f"--average: {last.folder.parent} has only {len(history)} milestone(s) of this history, of steps {steps}; "
             "give a smaller number, or `auto`"
+        )
+    if count > 1 and steps[-count] <= began:
+        raise UserError(
+            f"--average: the mixture has changed since step {steps[-count]}, so the mean would lack what the model has "
+            f"learned since; give at most {sum(each > began for each in steps)}, or `auto`"
         )
     window = history[-count:]
     for one in window:

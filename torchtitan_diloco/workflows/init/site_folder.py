@@ -18,11 +18,13 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.config.validation.timeouts import HUB_ONLY, OFFLINE_S
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.slurm.sites.profiles import Profile, folders, load_site
 from torchtitan_diloco.slurm.sites.requirements import broken_transport, kind_at, mirror_of, sites_of
 from torchtitan_diloco.standalone.forward import ADDRESS_FILE
 from torchtitan_diloco.standalone.mirror import RCLONE
+from torchtitan_diloco.util.files import with_ending
 from torchtitan_diloco.util.network import url_of
 from torchtitan_diloco.workflows.init.shared_secrets import COMMAND_KEYS, require_no_shared_secret
 
@@ -56,11 +58,12 @@ class SiteFolder:
     warnings: list[str] = field(default_factory=list)
 
 
-def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> SiteFolder:
+def site_folder(run: Resolved, island: int, credentials: dict[str, str], suffix: str = "") -> SiteFolder:
     """Prepare an island's folder.
 
     Args:
         credentials: Key of [transport] -> the name of that file in the folder.
+        suffix: Sets the commands, the spool and the forwarder of a branch apart from those of its run.
 
     Raises:
         UserError: The island could not reach the hub from its site.
@@ -75,7 +78,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     if not transport.dir and (
         mirror or transport.traits.hub_files or any(kind_at(config, each) == SPOOL for each in sites.values())
     ):
-        transport.dir = written["dir"] = _mirrored_folder(remote) if _is_rsync(remote) else SPOOL
+        transport.dir = written["dir"] = _mirrored_folder(remote) if _is_rsync(remote) else SPOOL + suffix
         if not transport.dir:
             raise UserError(
                 f"island {island}: {remote} names no folder of the site; set transport.dir in its [[islands]] table"
@@ -89,7 +92,8 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     folder, lines = SiteFolder("direct"), []
     setup: list[str] = []
     for key, name in credentials.items():
-        if not (path := getattr(transport, key)):
+        # The file of a branch may still have the usual names, under which the site keeps its run's credentials.
+        if not (path := getattr(transport, key)) or (path != name and path in (SITE_TOKEN, CA_CERT)):
             written[key] = name
         elif path != name:
             lines.append(
@@ -100,7 +104,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     elif profile and profile.site.proxy:
         folder.route = "through the site's proxy"
     elif profile and profile.site.network == "login":
-        forward, setup = _forward(config, folder)
+        forward, setup = _forward(config, folder, suffix)
         lines += forward
     name = run.path.name
     chain = "" if config.slurm.requeue else f" --chain {CHAIN}"
@@ -114,7 +118,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     folder.route = f"{site}, {folder.route}" if site else folder.route
     folder.files = {
         name: _finished(run, island, written, setup),
-        COMMANDS: "".join(f"{line}\n" for line in (_comment(title), *lines)),
+        with_ending(COMMANDS, suffix): "".join(f"{line}\n" for line in (_comment(title), *lines)),
         **dict(_own_profiles(run, site)),
     }
     return folder
@@ -185,7 +189,7 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
     return [_comment(f"The folder {spool} (transport.dir) needs a mirror to the hub (docs/guides/spool.md).")]
 
 
-def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], list[str]]:
+def _forward(config: RunConfig, folder: SiteFolder, suffix: str) -> tuple[list[str], list[str]]:
     """Return the lines that start a forwarder, and the lines of slurm.setup that make jobs use it."""
     hub, urls = config.hub, [urlsplit(url) for url in config.transport.urls]
     if any(url.scheme != "https" for url in urls) or (hub.workers and not hub.worker_port):
@@ -198,10 +202,20 @@ def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], list[str
     targets = ",".join(dict.fromkeys(url_of(*place, "https") for place in places))
     folder.route = "through a login node"
     lines, port, setup = [], str(FORWARD_PORT), []
-    if proxies := re.findall(r"HTTPS_PROXY=[\"']?(?:http://)?([^\s\"'/]*)", "\n".join(config.slurm.setup)):
+    proxies = re.findall(r"HTTPS_PROXY=[\"']?(?:http://)?([^\s\"'/]*)", "\n".join(config.slurm.setup))
+    if (
+        proxies and not proxies[-1].rpartition(":")[2].isdecimal()
+    ):  # a proxy that the user runs in another way
+        return [], []
+    if suffix:  # the run's forwarder does not pass on connections to the branch's hub
+        place = shlex.quote(f"forward{suffix}")
+        start = (
+            f"{PROGRAM} forward --detach --port {max(places[0][1], FORWARD_PORT + 1)} {shlex.quote(targets)}"
+        )
+        setup.append(f"export HTTPS_PROXY=$(cat {place}/{ADDRESS_FILE})")
+        return [REBOOT, f"(mkdir -p {place} && cd {place} && {start}) &&"], setup
+    if proxies:
         host, _, port = proxies[-1].rpartition(":")
-        if not port.isdecimal():  # a proxy that the user runs in another way
-            return [], []
         lines.append(_comment(f"Jobs look for the forwarder on {host} (slurm.setup), so start it there."))
     else:
         # Each job reads the file, so that queued jobs follow a forwarder that has moved to another login node.

@@ -189,11 +189,11 @@ def island_milestones(config: RunConfig, parameters: int) -> Bytes:
     if not config.checkpoint.keep_latest_k:  # they share all files with the checkpoints
         return {}
     size_of = outer_state if config.semi_sync.traits.shared_anchor else checkpoint_size
-    return _milestones(config, size_of(config, parameters))
+    return _milestones(config, size_of(config, parameters), has_marks=not config.hub_holds_model)
 
 
-def _milestones(config: RunConfig, one: float) -> Bytes:
-    count = _kept_milestones(config)
+def _milestones(config: RunConfig, one: float, *, has_marks: bool = True) -> Bytes:
+    count = _kept_milestones(config) + has_marks * _marked_milestones(config)
     return _nonzero({f"{count} milestones": count * one})
 
 
@@ -203,9 +203,22 @@ def _kept_milestones(config: RunConfig) -> int:
     return min(written, config.milestones.keep or written)
 
 
+def _marked_milestones(config: RunConfig) -> int:
+    """Count those of ``milestones.tokens`` and of the stages' ends, which are never pruned."""
+    every = config.milestones.tokens
+    end = config.training.tokens
+    if not (end and (every or config.milestones.interval)):
+        return 0
+    begin = end - (config.training.cooldown_tokens or end)
+    thresholds = [stage.at_tokens for stage in config.stages if begin < stage.at_tokens < end]
+    if not every:
+        return len(thresholds)
+    return (end - 1) // every - begin // every + sum(bool(each % every) for each in thresholds)
+
+
 def _exports(config: RunConfig, parameters: int) -> Bytes:
     """Return the size of the kept milestones' exports, and of one more, which is being written or the final model."""
-    count = _kept_milestones(config) + 1
+    count = _kept_milestones(config) + _marked_milestones(config) + 1
     width = DTYPE_BYTES[config.training.mixed_precision_param]
     return {f"{count} exports": count * width * parameters} if config.milestones.export else {}
 

@@ -274,7 +274,7 @@ def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, f
         i: training.steps * _batch_tokens(view, file) * view.island_sync_every / sync.sync_every
         for i, view in views.items()
     }
-    budget = training.tokens or training.cooldown_tokens
+    budget = training.cooldown_tokens or training.tokens
     if budget and sync.traits.standalone:
         return dict.fromkeys(ids, budget)
     parts = {i: tokens / (sum(at_full_length.values()) or 1) for i, tokens in at_full_length.items()}

@@ -1,0 +1,142 @@
+"""Give a branch its mixture and its sequence length."""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from difflib import get_close_matches
+
+from torchtitan_diloco.config.parsing.reader import for_island, island_configs
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stages import stage_names
+from torchtitan_diloco.data.reading.branches import recorded_names
+from torchtitan_diloco.data.reading.held_out import held_out_count
+from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.tokens.listing import is_token_source
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.history.amendments import WEIGHTS
+from torchtitan_diloco.outer.history.stages import describe_weights
+from torchtitan_diloco.outer.samples.assignment import split
+from torchtitan_diloco.store.branch_point import BranchPoint
+from torchtitan_diloco.store.model_record import CORPORA
+from torchtitan_diloco.workflows.check.stored_run import weights_at
+from torchtitan_diloco.workflows.init.branch.document import BranchDraft
+
+SOURCES = "data.sources"
+
+
+def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None) -> None:
+    """Write the ``given`` weights, or else those in effect at the origin, and remove the stages. Raises UserError."""
+    draft.drop("stages")
+    view = _recording_island(draft.run, point)
+    if not (view.data.sources and view.data.shared):  # each island inherits the weights of its own sources
+        if given is not None:
+            raise UserError(
+                f"--weights: the islands do not share [[{SOURCES}]]; leave it out, and edit the branch's file"
+            )
+        return
+    names = stage_names(view.data.paths)
+    weights = weights_at(view, point) if given is None else _parsed(given, names)
+    is_configured = given is None and WEIGHTS not in point.amended()
+    by_name = dict(zip(names, weights, strict=True))
+    for table, config in list(draft.written(SOURCES)):
+        own_names = stage_names(config.data.paths)
+        # Sites may keep the same corpora under other names, in the same order.
+        own = [by_name[name] for name in own_names] if by_name.keys() >= set(own_names) else weights
+        if len(own) != len(own_names):
+            raise UserError(f"{SOURCES}: the islands list different sources; give all of them the same ones")
+        # A source that was only listed for a later stage need not be at the sites.
+        table["sources"] = [
+            written if is_configured else written | {"weight": weight}
+            for written, source, weight in zip(table["sources"], config.data.sources, own, strict=True)
+            if weight or source.weight
+        ]
+    if WEIGHTS in point.amended():
+        draft.put("checkpoint.initial_load_mixture", False)
+    draft.weights = weights
+    read = {name: weight for name, weight in by_name.items() if weight}
+    draft.remarks.append(f"It trains on {describe_weights(read)}.")
+
+
+def _recording_island(run: RunConfig, point: BranchPoint) -> RunConfig:
+    """Return the settings of the island whose paths the origin records most of."""
+    recorded = point.settings().get(CORPORA, {})
+    return max(island_configs(run), key=lambda view: sum(path in recorded for path in view.data.paths))
+
+
+def _parsed(given: str, names: Sequence[str]) -> list[float]:
+    """Parse a number for each source, or NAME=WEIGHT for those that are read."""
+    form = f"give NAME=WEIGHT,... or a number for each of {', '.join(names)}, with at least one above 0"
+    items = [item.rpartition("=") for item in given.split(",")]
+    keys = [name.strip() for name, _, _ in items]
+    if not any(keys) and len(keys) == len(names):
+        keys = list(names)
+    try:
+        numbers = [float(number) for _, _, number in items]
+    except ValueError:
+        numbers = []
+    if not (all(keys) and any(numbers) and all(0 <= number < math.inf for number in numbers)):
+        raise UserError(f"--weights {given}: {form}")
+    for key, count in Counter(keys).items():
+        if key not in names:
+            similar = get_close_matches(key, names, n=1)
+            remedy = f"did you mean {similar[0]}?" if similar else f"the sources are {', '.join(names)}"
+            raise UserError(f"--weights: the run has no source {key}; {remedy}")
+        if count > 1:
+            raise UserError(f"--weights: {key} is given twice; keep one of its weights")
+    weights = dict(zip(keys, numbers, strict=True))
+    return [weights.get(name, 0.0) for name in names]
+
+
+def lengthen_sequences(draft: BranchDraft, point: BranchPoint, length: int) -> None:
+    """Let the branch join the rows of the run's corpora, with as many tokens in a batch as before. Raises UserError."""
+    before = draft.run.training.seq_len
+    if length <= before:
+        raise UserError(f"--seq-len {length}: give more than the run's {before}, or leave it out")
+    for table, config in draft.written(SOURCES):
+        for written in table["sources"]:
+            if is_token_source(written["path"]):  # these are cut as they are read
+                continue
+            if not isinstance(written.get("seq_len"), int):
+                written["seq_len"] = config.training.seq_len
+            if length % written["seq_len"]:
+                raise UserError(
+                    f"--seq-len {length}: {written['path']} is prepared in rows of {written['seq_len']} tokens; give a "
+                    "multiple of that"
+                )
+    draft.drop("training.seq_len")
+    draft.put("training.seq_len", length)
+    _shrink_batches(draft, length // before)
+    draft.remarks.append(f"Its sequences have {length:,} tokens. {_describe_repeats(draft, point)}".strip())
+
+
+def _shrink_batches(draft: BranchDraft, factor: int) -> None:
+    """Divide all batches by one number, so that the islands' shares and their accumulation stay as they are."""
+    views = [draft.run, *(for_island(draft.run, island) for island in draft.run.table_ids)]
+    divisor = math.gcd(factor, *(view.training.local_batch_size for view in views))
+    draft.put("training.local_batch_size", draft.run.training.local_batch_size)
+    for key in ("training.local_batch_size", "training.global_batch_size"):
+        draft.change(key, lambda size: size // divisor if size > 0 else size)
+    if divisor < factor:
+        draft.remarks.append(
+            f"A rank's batch has {factor // divisor} times the tokens of the run's; check its memory with `plan`."
+        )
+
+
+def _describe_repeats(draft: BranchDraft, point: BranchPoint) -> str:
+    """Longer sequences come in another order, so each source repeats the share of it that the run has read."""
+    view = _recording_island(draft.run, point)
+    settings = point.settings()
+    positions, _ = point.positions() or ({}, {})
+    read = Counter[str]()
+    for stream, position in positions.items():
+        read[split(stream)[0]] += position
+    epochs = {}
+    for path, name in recorded_names(point).items():
+        sequences = settings[CORPORA][path]["sequences"]
+        epochs[path] = read[name] / (sequences - held_out_count(sequences, settings["data"]["held_out"]))
+    weights = draft.weights or estimated_weights(view)
+    if not (epochs and any(weights)):
+        return ""
+    repeated = [min(1.0, epochs.get(path, 0.0)) for path in view.data.paths]
+    share = math.sumprod(weights, repeated) / sum(weights)
+    return f"They are shuffled anew, so the run has already trained on about {share:.0%} of their text."
