@@ -30,7 +30,7 @@ def long_runs(tmp_path_factory):
     return folder, follow([*page[:after_spike], *blocks("guides/rollbacks.md"), *page[after_spike:]], folder)
 
 
-def test_the_run_recovers_from_the_spike_and_the_anneal_learns_the_new_source(long_runs):
+def test_the_run_recovers_from_the_spike_and_the_anneal_improves_on_it(long_runs):
     folder, output = long_runs
     trunk, branch = (folder / "outputs" / name for name in ("long", "anneal"))
     losses = [(e["step"], e["loss"]) for e in events(trunk / "island-0", "validation")]
@@ -41,11 +41,10 @@ def test_the_run_recovers_from_the_spike_and_the_anneal_learns_the_new_source(lo
     assert "alert [diverged]" in output.of("status outputs/long --check")
     assert output.of("validate anneal.toml").count("warning:") == 1
     assert "as if its file had optimizer.lr = 0.0015" in " ".join(output.of("validate anneal.toml").split())
-    first, *_, last = (e["sources"] for e in events(branch / "island-0", "validation"))
-    assert last["extra"]["loss"] < first["extra"]["loss"] and first["kjv"]["loss"] < before
-    assert "kjv: " in output.of("eval outputs/anneal")
+    first, *_, last = (e["loss"] for e in events(branch / "island-0", "validation"))
+    assert last < after and first < before
     assert merged_samples(branch) and not merged_samples(branch) & merged_samples(trunk)
-    assert "different samples" in output.of("report") and (folder / "model" / "config.json").is_file()
+    assert (folder / "model" / "config.json").is_file()
 
 
 def test_the_monitoring_commands_show_the_runs_and_reach_both_receivers(long_runs, tmp_path):

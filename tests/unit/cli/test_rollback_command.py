@@ -84,7 +84,7 @@ def test_status_and_export_describe_the_surviving_history_before_any_island_foll
     assert rollback(run, "--to", 8) == 0 and has_pending_request(run / "island-0")
     summary = read_folders(run).summaries()[0]
     assert (summary.totals.step, summary.loss, summary.held_out.last().step) == (8, 8.0, 8)
-    assert summary.budget is None
+    assert summary.budget is None  # these states record no budget
     assert newest(run, RunConfig(), None, None).outer["outer"]["slot"] == 2
 
 

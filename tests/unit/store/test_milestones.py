@@ -44,6 +44,18 @@ def offer(writer, step):
     return writer.offer(step, lambda folder: (write_description(folder, {"outer": outer}, {}), outer, None))
 
 
+def test_plan_counts_the_milestones_of_tokens_and_stages_where_they_are_kept(tmp_path):
+    (tmp_path / "run.toml").write_text(
+        'training.tokens = "11T"\nmilestones = { tokens = "1T", interval = 0 }\ndata.sources = [{ path = "a" }]\n'
+        'stages = [{ at_tokens = "8T", weights = { a = 1 } }, { at_tokens = "8.5T", weights = { a = 1 } }]'
+    )
+    alone, with_hub = (
+        load_config(tmp_path / "run.toml", {"transport.kind": kind}).config for kind in ("gloo", "hub")
+    )
+    assert island_disk(alone, 1000)["11 milestones"] == hub_disk(with_hub, 1000)["11 milestones"] == 11 * 8000
+    assert not any("milestones" in name for name in island_disk(with_hub, 1000))
+
+
 def steps(folder):
     return [one.step for one in list_milestones(folder)]
 

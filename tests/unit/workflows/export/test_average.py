@@ -47,16 +47,15 @@ class Site:
         anchors = [torch.zeros(each.numel) for each in self.fragments]
         self.first = OuterState.found(self.fragments, OuterSGD(1.0, 0.0, False), anchors)
 
-    def train(self, state, rounds, seed=0, kept=True):
+    def train(self, state, rounds, seed=0, kept=True, asked=None):
         state = state.copy()
         for slot in range(state.slot, state.slot + 2 * rounds):
             fragment = slot % 2
             delta = torch.randn(
                 self.fragments[fragment].numel, generator=torch.Generator().manual_seed(seed + slot)
             )
-            state.commit(
-                slot, fragment, state.outer_step(fragment, slot)(Merged.of(delta)), [0], 10, {}, {0: {}}
-            )
+            result = state.outer_step(fragment, slot)(Merged.of(delta))
+            state.commit(slot, fragment, result, [0], 10, {}, {0: {}}, asked or {})
             if fragment and kept:
                 self.keep(state)
         return state
@@ -125,6 +124,27 @@ def test_auto_averages_less_as_the_rate_decays_and_leaves_the_final_model(site, 
     site.train(site.first, 12)
     assert {step: site.steps("auto", step) for step in windows} == windows
     assert "only the milestone" not in capsys.readouterr().err
+
+
+def test_no_mean_spans_a_stage_that_changes_the_shares(site):
+    def stage(name, weights):
+        return {name: {"data.sources.weight": [{}, weights]}}
+
+    state = site.train(site.train(site.first, 8), 4, asked=stage("1", {"web": 1, "new": 1}))
+    assert site.steps("auto", 80) == [60, 70, 80] and site.steps("auto", 100) == []
+    with pytest.raises(UserError, match="the mixture has changed since step 90.*give at most 3"):
+        site.steps(4)
+    site.train(state, 6, asked=stage("2", {"web": 2, "new": 2}))
+    assert site.steps("auto") == [150, 160, 170, 180]
+
+
+def test_no_mean_spans_an_edit_of_the_weights(site):
+    state = site.first
+    for weight, rounds in ((1.0, 8), (9.0, 1)):
+        data = {"shared": True, "sources": [{"weight": 1.0}, {"weight": weight}]}
+        site.record = ModelRecord({}, {"data": data})
+        state = site.train(state, rounds)
+    assert site.steps("auto", 80) == [60, 70, 80] and site.steps("auto") == []
 
 
 def test_auto_leaves_a_final_model_whose_schedule_is_not_recorded(site):

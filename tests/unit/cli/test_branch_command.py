@@ -1,0 +1,284 @@
+"""`torchtitan-diloco branch`: the file that it writes, what that trains on, and the folders of the hub and the sites."""
+
+import json
+import shutil
+import socket
+import tomllib
+import zipfile
+from contextlib import chdir
+from pathlib import Path
+
+import pytest
+
+from harness.events import events
+from tests.helpers import islands, tiny
+from tests.unit.compat.interface import RELEASED
+from tests.unit.slurm.test_command import slurm  # noqa: F401
+from torchtitan_diloco import api
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.configure import trainer_config
+from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
+from torchtitan_diloco.observe.summary.model import HubState
+from torchtitan_diloco.observe.views.completion import budget_fields, stage_fields
+from torchtitan_diloco.store.milestones import list_milestones
+
+pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
+
+MAIN = """
+model = { name = "llama3", n_layers = 1, dim = 32, hf_assets_path = "bundled:bpe2048" }
+training = { local_batch_size = 2, seq_len = 16, steps = 32, tokens = 1024 }
+optimizer.lr = 1e-3
+lr_scheduler = { warmup_steps = 1, decay_ratio = 0.0 }
+activation_checkpoint.mode = "none"
+metrics.log_freq = 1
+validation.enable = false
+checkpoint.interval = 5
+milestones = { interval = 5, keep = 2, tokens = 512 }
+semi_sync = { sync_every = 2, keep_pace = false }
+stages = [
+  { at_tokens = 192, weights = { web = 3, math = 1, code = 0 }, lr_scale = 0.5 },
+  { at_tokens = 704, weights = { web = 0, math = 1, code = 0 } },
+]
+data.sources = [
+  { path = "web", prepare_from = "web.txt", weight = 1 },
+  { path = "math", prepare_from = "math.txt", weight = 1 },
+  { path = "code", weight = 0 },
+]
+"""
+MILESTONES = Path("outputs/main/island-0/checkpoint/milestones")
+HUB = """
+transport = { kind = "hub", urls = ["https://127.0.0.1:29520"] }
+hub = { dir = "state", mirrors = [{ island = 2, remote = "rclone:store:spools/two" }] }
+alerts.ping_file = "ping"
+islands = [{ id = 0 }, { id = 1, site = "leonardo" }, { id = 2, site = "lumi" }]
+"""
+
+
+def train(file, *overrides):
+    with tiny.single_rank(), islands.signals_kept():
+        resolved = load_config(file, overrides)
+        resolved.config.transport.kind = "memory"
+        resolved.config.semi_sync.keep_pace = False  # a lone island has no peer to keep pace with
+        islands.run_to_the_end(trainer_config(resolved))
+
+
+def branch(options, run="main.toml"):
+    assert dispatch(["branch", run, *options.split()]) == 0
+    return tomllib.loads(Path("anneal.toml").read_text())
+
+
+def shares_read(run="outputs/anneal"):
+    consumed = {each.path: each.consumed for each in audit_run([Path(run)]).epochs if each.consumed}
+    return {path: count / sum(consumed.values()) for path, count in consumed.items()}
+
+
+def printed(capsys):
+    return " ".join("".join(capsys.readouterr()).split())
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("main")
+    with chdir(folder):
+        for name, text in (("web", "And the king had {} sons."), ("math", "The sum is {}, and no more.")):
+            Path(f"{name}.txt").write_text("\n\n".join(map(text.format, range(300))))
+        Path("main.toml").write_text(MAIN)
+        train("main.toml")
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def site(trained, tmp_path, monkeypatch):
+    shutil.copytree(trained, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv("RCLONE_CONFIG", str(tmp_path / "rclone.conf"))
+
+
+def test_an_island_keeps_each_multiple_and_each_end_of_a_stage_beside_the_thinned_ones():
+    found = list_milestones(MILESTONES)
+    assert [(one.marks.start, one.tokens) for one in found if one.marks] == [
+        (tokens, tokens) for tokens in (192, 512, 704, 1024)
+    ]
+    assert sum(not one.marks for one in found) == 2
+
+
+def test_a_cooldown_has_the_mixture_and_the_rate_in_effect_and_outlives_its_run(capsys):
+    written = branch("--at 512 --cooldown 1280")
+    assert "stages" not in written and written["training"]["cooldown_tokens"] == 1280
+    assert [(one["path"], one["weight"]) for one in written["data"]["sources"]] == [("web", 3), ("math", 1)]
+    assert written["semi_sync"]["outer"]["fade_ratio"] == pytest.approx(1280 / 1792)
+    shutil.rmtree("outputs/main")
+    assert dispatch(["validate", "anneal.toml"]) == 0
+    assert "Source web: 75% of all tokens" in printed(capsys)
+    train("anneal.toml")
+    assert shares_read() == pytest.approx({"web": 0.75, "math": 0.25}, abs=0.03)
+    rates = [event["lr"] for event in events(Path("outputs/anneal/island-0"), "inner")]
+    assert rates == sorted(rates, reverse=True) and rates[0] == pytest.approx(5e-4) and rates[-1] < 5e-5
+
+
+def test_weights_replace_those_of_the_stage_even_if_the_run_began_with_them():
+    assert api.branch("main.toml", at=512, cooldown="0.64K", weights={"web": 1, "math": 1}) == Path(
+        "anneal.toml"
+    )
+    train("anneal.toml")
+    assert shares_read() == pytest.approx({"web": 0.5, "math": 0.5}, abs=0.05)
+
+
+def test_longer_sequences_come_from_the_same_corpora(capsys):
+    read = {each.path: each.consumed / each.samples for each in audit_run([Path("outputs/main")]).epochs}
+    for text in Path().glob("*.txt"):
+        text.unlink()
+    written = branch("--cooldown 320 --seq-len 32")
+    assert f"already trained on about {read['math']:.0%} of their text" in printed(capsys)
+    assert (written["training"]["seq_len"], written["training"]["local_batch_size"]) == (32, 1)
+    assert dispatch(["validate", "anneal.toml"]) == 0
+    train("anneal.toml")
+    assert shares_read() == {"math": 1}
+    assert dispatch(["validate", "anneal.toml"]) == 0  # the checkpoint has the same identity of the corpora
+
+
+def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there():
+    decaying = MAIN.replace("decay_ratio = 0.0", "decay_ratio = 1.0, min_lr_factor = 0.1").replace(
+        ", lr_scale = 0.5", ""
+    )
+    Path("decay.toml").write_text(decaying)
+    train("decay.toml")
+    written = branch("--at 512 --cooldown 320", "decay.toml")
+    last = next(
+        event["lr"] for event in events(Path("outputs/decay/island-0"), "inner") if event["step"] == 17
+    )
+    assert written["optimizer"]["lr"] == pytest.approx(last, rel=0.06)
+    assert written["optimizer"]["lr"] * written["lr_scheduler"]["min_lr_factor"] == pytest.approx(1e-4)
+
+
+@pytest.mark.parametrize(
+    "options, said",
+    [
+        ("--at 400 --cooldown 1K", "there are 192 tokens (step 6), 512 tokens (step 16)"),
+        ("--at 8x --cooldown 1K", "--at 8x: give a number of tokens"),
+        ("--at 512 --step 16", "give only one"),
+        ("--cooldown 0", "give a number of tokens"),
+        ("--cooldown-steps 10", "give --cooldown instead"),
+        ("", "--cooldown is missing"),
+        ("--cooldown 1K --weights wep=1", "did you mean web?"),
+        ("--cooldown 1K --weights web=1,web=2", "given twice"),
+        ("--cooldown 1K --weights 1,2", "a number for each of web, math, code"),
+        ("--cooldown 1K --weights web=nan", "at least one above 0"),
+        ("--cooldown 1K --seq-len 24", "give a multiple"),
+        ("--cooldown 1K --port 1234", "leave it out"),
+        ("--cooldown 1K -o main.toml", "is the name of the run"),
+        ("--cooldown 1K -o nowhere/anneal.toml", "cannot write"),
+    ],
+)
+def test_a_mistake_names_its_remedy_and_leaves_nothing(options, said, capsys):
+    before = set(Path().iterdir())
+    assert dispatch(["branch", "main.toml", *options.split()]) == 2
+    assert said in printed(capsys) and set(Path().iterdir()) == before
+
+
+def test_a_branch_in_the_hubs_folder_uses_the_credentials_and_replaces_no_file_of_a_site(capsys):
+    Path("main.toml").write_text(MAIN + HUB)
+    assert dispatch(["hub", "init", "main.toml"]) == 0
+    before = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+    written = branch("--at 512 --cooldown 1K")
+    assert "scp -rp FOLDER/* anneal.origin SITE:RUN/" in printed(capsys)
+    assert all(path.read_bytes() == content for path, content in before.items())
+    port = int(written["hub"]["bind"].rpartition(":")[2])
+    assert port > 29520 and written["transport"]["urls"] == [f"https://127.0.0.1:{port}"]
+    assert (written["hub"]["dir"], written["alerts"]) == ("state-anneal", {})
+    for island in range(3):
+        files = Path(f"sites-anneal/island-{island}")
+        assert {path.name for path in files.iterdir()} == {"anneal.toml", "commands-anneal.txt"}
+        assert tomllib.loads((files / "anneal.toml").read_text())["transport"]["token_file"] == "island.token"
+    assert "cd forward-anneal && " in Path("sites-anneal/island-1/commands-anneal.txt").read_text()
+    assert "spools/two-anneal spool-anneal" in Path("sites-anneal/island-2/commands-anneal.txt").read_text()
+
+    assert dispatch(["hub", "revoke", "main.toml", "--island", "2"]) == 0
+    assert dispatch(["branch", "main.toml", "--cooldown", "1K", "-o", "second.toml"]) == 0
+    assert f":{port}" not in Path("second.toml").read_text()
+    assert "island-2" not in Path("tokens.toml").read_text() and not Path("sites-second/island-2").exists()
+
+
+def test_a_branch_with_a_hub_folder_of_its_own_replaces_no_file_of_a_site():
+    names = []
+    for run, more in (("main", ""), ("anneal", 'checkpoint.initial_load_path = "origin"\n')):
+        Path(f"hub-{run}").mkdir()
+        with chdir(f"hub-{run}"):
+            Path(f"{run}.toml").write_text(
+                MAIN + HUB.replace("urls", 'token_file = "island.token", urls') + more
+            )
+            for _ in range(2):
+                assert dispatch(["hub", "init", f"{run}.toml"]) == 0
+            names.append({path.name for path in Path("sites/island-0").iterdir()})
+            transport = load_config(f"sites/island-0/{run}.toml").config.transport
+            assert {transport.token_file, transport.ca_file} < names[-1]
+    assert names[0].isdisjoint(names[1])
+
+
+def test_a_branch_gets_a_lighthouse_of_its_own(capsys):
+    with socket.socket() as reserved:  # it refuses connections, like a Lighthouse that is down
+        reserved.bind(("127.0.0.1", 0))
+        port = reserved.getsockname()[1]
+        Path("main.toml").write_text(f'{MAIN}lighthouse.address = "http://127.0.0.1:{port}"\n')
+        written = branch("--cooldown 1K")
+    assert int(written["lighthouse"]["address"].removeprefix("http://127.0.0.1:")) > port
+    assert "lighthouse anneal.toml --restart" in printed(capsys)
+
+
+def hand_written(origin, *changes):
+    text = MAIN.replace("tokens = 1024", "cooldown_tokens = 1280").replace(", decay_ratio = 0.0", "")
+    for old, new in changes:
+        text = text.replace(old, new)
+    Path("anneal.toml").write_text(f"{text}checkpoint.initial_load_model_only = false\n{origin}\n")
+
+
+@pytest.mark.parametrize("keeps_stages", [True, False])
+def test_validate_and_plan_give_a_hand_written_branch_the_shares_of_its_job(keeps_stages, capsys):
+    stages = MAIN[MAIN.index("stages") : MAIN.index("data.sources")]
+    origin = f'islands = [{{ id = 0, checkpoint.initial_load_path = "{MILESTONES}/step-16" }}]'
+    hand_written(origin, (stages, stages * keeps_stages))
+    assert dispatch(["plan", "anneal.toml", "--wan", "1Gbit,1ms", "--step-s", "1", "--json"]) == 0
+    planned = {each["path"]: each["share"] for each in json.loads(capsys.readouterr().out)["sources"]}
+    assert dispatch(["validate", "anneal.toml"]) == 0
+    assert f"Source math: {100 * planned['math']:.3g}% of all tokens" in printed(capsys)
+    train("anneal.toml", "--island.id=0")
+    # A stage begins two sync intervals after its threshold, which is a tenth of this cooldown.
+    assert shares_read()["math"] == pytest.approx(planned["math"], abs=0.11 if keeps_stages else 0.03)
+
+
+def test_a_submitted_job_finds_its_origin_after_the_run_has_pruned_it(slurm):  # noqa: F811
+    hand_written(
+        'checkpoint.initial_load_path = "outputs/main/island-0/checkpoint/step-30"\ntransport.kind = "hub"'
+    )
+    hub = ("--transport.dir", "spool", "--transport.kind", "spool")
+    code, _, said = slurm("submit", "anneal.toml", "--site", "bare", "--slurm.ranks", "1", *hub)
+    assert code == 0, said
+    shutil.rmtree("outputs/main")
+    train("anneal.toml")
+    assert events(Path("outputs/anneal/island-0"), "inner")[0]["step"] == 31
+
+
+def test_a_rollback_shows_its_tokens_and_the_next_stage_before_an_island_starts():
+    run = Path("outputs/main")
+    (run / "syncer/reports").mkdir(parents=True)
+    save_hub_state(run / "syncer", HubState(2e9, 15, merged_tokens=1024, budget_tokens=1024, is_done=True))
+    assert dispatch(["rollback", str(run), "--step", "16"]) == 0
+    for _ in ("with a hub", "without one"):
+        shown = RunFolder(run).read()
+        assert budget_fields(shown)["budget_share"] == 0.5
+        assert [stage["at_tokens"] for stage in stage_fields(shown).values()] == [192, 704]
+        shutil.rmtree(run / "syncer", ignore_errors=True)
+
+
+def test_a_run_of_release_1_0_0_can_be_branched():
+    with zipfile.ZipFile(RELEASED / "fa2fd69c/stored.zip") as archive:
+        archive.extractall()
+    branch("--cooldown-steps 8", "tiny.toml")
+    train("anneal.toml")
+    inner = events(Path("outputs/anneal/island-0"), "inner")
+    assert [event["step"] for event in inner] == list(range(9, 17))
+    last = events(Path("outputs/tiny/island-0"), "inner")[-1]
+    assert inner[-1]["lr"] < last["lr"] / 4 and inner[0]["loss"] < last["loss"] + 0.3
