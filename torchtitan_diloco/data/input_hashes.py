@@ -29,14 +29,7 @@ class InputHashes:
 
     @cached_property
     def _known(self) -> dict[str, str]:
-        known = {}
-        for place in self._places:
-            with suppress(OSError), open(place, encoding="utf-8", errors="replace") as lines:
-                for line in lines:
-                    with suppress(ValueError, TypeError):  # a kill may have cut the line off
-                        version, sha256 = json.loads(line)
-                        known[version] = sha256
-        return known
+        return {version: sha256 for place in self._places for version, sha256 in read_hashes(place).items()}
 
     def known(self, status: os.stat_result) -> str:
         """Return the hash of the file that has this ``stat``; "" if it would have to be read."""
@@ -78,6 +71,17 @@ class InputHashes:
                 place.parent.mkdir(parents=True, exist_ok=True)
                 return stack.enter_context(Lines(place))
         return None
+
+
+def read_hashes(file: Path) -> dict[str, str]:
+    """Read a file that has a JSON list of a key and a hash on each line. It may be absent."""
+    hashes = {}
+    with suppress(OSError), open(file, encoding="utf-8", errors="replace") as lines:
+        for line in lines:
+            with suppress(ValueError, TypeError):  # a kill may have cut the line off
+                key, sha256 = json.loads(line)
+                hashes[key] = sha256
+    return hashes
 
 
 def _version(status: os.stat_result) -> str:

@@ -204,7 +204,7 @@ def exclusive(path: Path) -> Iterator[bool]:
 
     Yields False on a file system without locks: the caller then relies on the atomic rename alone.
     """
-    lock = path.parent / f".{path.name}.lock"
+    lock = _lock_beside(path)
     while True:
         descriptor = os.open(lock, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o666)
         try:
@@ -222,6 +222,20 @@ def exclusive(path: Path) -> Iterator[bool]:
     finally:
         lock.unlink(missing_ok=True)
         os.close(descriptor)
+
+
+def is_held(path: Path) -> bool:
+    """Return whether `exclusive` would have to wait."""
+    try:
+        with open(_lock_beside(path), "r+b") as lock:
+            lock_file(lock.fileno(), wait=False)
+    except OSError as error:  # the file exists only while a process holds the lock, or after a kill
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _lock_beside(path: Path) -> Path:
+    return path.parent / f".{path.name}.lock"
 
 
 def _is_same_file(file: Path, descriptor: int) -> bool:

@@ -32,7 +32,6 @@ IN_PATH = re.compile(rf"(^|/)({WORDS})(/|$)")
 
 OTHER_FOLDERS = {
     "util/files.py": {".lock"},  # of a corpus
-    "data/site/download.py": {".lock"},  # of a folder of downloads
     "data/manifest.py": {"state.json"},  # of a Hugging Face dataset
     "hub/setup/folder.py": {".lock"},  # of the folder that `hub init` writes
 }

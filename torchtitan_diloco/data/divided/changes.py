@@ -1,8 +1,6 @@
-"""Compare a divided corpus with its input files as they are now, and give it another index."""
+"""Compare a divided corpus with its input files as they are now."""
 
 import os
-import shutil
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,7 +11,7 @@ from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.preparing.sources import Choice, named_files
 from torchtitan_diloco.data.tokens.listing import Location
-from torchtitan_diloco.errors import UserError, writing_to
+from torchtitan_diloco.errors import UserError
 
 _SETTING = "data.sources.path"
 
@@ -98,26 +96,3 @@ def _expected_hashes(corpus: Path, division: Division) -> dict[str, str]:
                 records = load_manifest(part_folder(corpus, number)).sources
                 expected |= {file.name: record.sha256 for file, record in zip(part, records, strict=False)}
     return expected
-
-
-def renew(corpus: Path, write_index: Callable[[Path], Division]) -> None:
-    """Replace the index by the one that is written into an empty folder, and keep the parts whose files stay the same.
-
-    Call it under the corpus's lock. Raises UserError, which leaves the corpus as it was if ``write_index`` has raised it.
-    """
-    earlier = load_division(corpus)
-    renewed = corpus.with_name(f".{corpus.name}.renewed")
-    discarded = corpus.with_name(f".{corpus.name}.discarded")
-    for leftover in (renewed, discarded):
-        shutil.rmtree(leftover, ignore_errors=True)
-    division = write_index(renewed)
-    numbers = {tuple(part): number for number, part in enumerate(earlier.parts)}
-    with writing_to(corpus, _SETTING):
-        for number, part in enumerate(division.parts):
-            if (known := numbers.get(tuple(part))) is None or part_folder(renewed, number).exists():
-                continue
-            with suppress(FileNotFoundError):  # the part has not been made here
-                part_folder(corpus, known).rename(part_folder(renewed, number))
-        corpus.rename(discarded)
-        renewed.rename(corpus)
-    shutil.rmtree(discarded, ignore_errors=True)

@@ -4,16 +4,16 @@ import json
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
 from torchtitan_diloco.data.divided.index import File
 from torchtitan_diloco.data.hugging_face import Repository, ask
-from torchtitan_diloco.data.input_hashes import InputHashes
+from torchtitan_diloco.data.input_hashes import InputHashes, read_hashes
 from torchtitan_diloco.data.manifest import sha256_file
 from torchtitan_diloco.errors import Absent, UserError, writing_to
-from torchtitan_diloco.util.files import Lines, exclusive, lock_file, process_name
+from torchtitan_diloco.util.files import Lines, exclusive, is_held, process_name
 from torchtitan_diloco.util.units import size
 
 STREAMS = 4
@@ -64,18 +64,13 @@ class Downloads:
 
     def is_busy(self) -> bool:
         """Return whether `locked` would have to wait."""
-        try:
-            with open(self._folder / f".{_LOCKED}.lock", "r+b") as lock:
-                lock_file(lock.fileno(), wait=False)
-        except OSError as error:  # the file exists only while a process holds the lock, or after a kill
-            return isinstance(error, BlockingIOError)
-        return False
+        return is_held(self._folder / _LOCKED)
 
     def lacking(self, wanted: Sequence[File]) -> list[File]:
         """Return the files that are absent, or differ from what the Hub has sent."""
         here = [file for file in wanted if has_size(self._folder / file.name, file.bytes)]
         hashes = self._hashes.of([self._folder / file.name for file in here], self._setting)
-        received = self._received()
+        received = read_hashes(self._folder / _RECEIVED)
         sound = {
             file.name
             for file, (_, sha256) in zip(here, hashes, strict=True)
@@ -158,15 +153,6 @@ class Downloads:
         target.parent.mkdir(parents=True, exist_ok=True)
         staged.replace(target)
         self._hashes.add(target, sha256)
-
-    def _received(self) -> dict[str, str]:
-        received = {}
-        with suppress(OSError), open(self._folder / _RECEIVED, errors="replace") as lines:
-            for line in lines:
-                with suppress(ValueError, TypeError):  # a kill may have cut the line off
-                    name, sha256 = json.loads(line)
-                    received[name] = sha256
-        return received
 
 
 def has_size(path: Path, expected: int) -> bool:

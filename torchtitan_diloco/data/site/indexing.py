@@ -9,9 +9,10 @@ from pathlib import Path
 
 from torchtitan_diloco.config.hub_files import HubFiles
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data.divided.changes import Changes, changes_of, renew
+from torchtitan_diloco.data.divided.changes import Changes, changes_of
 from torchtitan_diloco.data.divided.index import Division, TooFewFiles, is_divided, load_division, part_folder
 from torchtitan_diloco.data.divided.parts import NAMED
+from torchtitan_diloco.data.divided.renewal import renew, undo_interrupted_renewal
 from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.preparing.sources import Choice
 from torchtitan_diloco.data.site.listing import PATH, SETTING
@@ -92,6 +93,7 @@ def ensure_index(
     with writing_to(output.parent, PATH):
         output.parent.mkdir(parents=True, exist_ok=True)
     with exclusive(output):
+        undo_interrupted_renewal(output)
         try:
             if not is_divided(output):
                 write_index(output)

@@ -115,6 +115,41 @@ def test_a_repaired_file_renews_the_index_and_keeps_the_sound_parts(site, shards
     assert made & {file.stat().st_ino for file in Path("data/web").glob("part-*/manifest.json")}
 
 
+class Killed(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("before", ["part", "web", ".web.renewed"])
+def test_a_killed_renewal_loses_no_part(site, shards, monkeypatch, before):
+    site.write(str(shards), **DIVIDED)
+    site.prepare()
+    site.write(str(shards), exclude=[NAMES[3]], **DIVIDED)
+    made = {
+        (file.stat().st_ino, file.stat().st_mtime_ns)
+        for file in Path("data/web").glob("part-*/manifest.json")
+    }
+    rename = Path.rename
+    moved = []
+
+    def killing(source, target):
+        if source.name.split("-")[0] == before and len(moved) >= 2:
+            raise Killed
+        moved.append(source)
+        return rename(source, target)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "rename", killing)
+        with pytest.raises(Killed):
+            site.prepare()
+    site.prepare()
+    kept = {
+        (file.stat().st_ino, file.stat().st_mtime_ns)
+        for file in Path("data/web").glob("part-*/manifest.json")
+    }
+    assert len(kept) == len(made) - 1 and kept < made
+    assert not [*Path("data").glob(".web.renewed"), *Path("data").glob(".web.discarded")]
+
+
 def test_an_index_is_renewed_only_until_a_job_has_opened_it(site, shards):
     site.write(WEB, **DIVIDED)
     site.prepare()
