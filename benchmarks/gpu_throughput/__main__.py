@@ -28,6 +28,7 @@ The columns:
     training     the share of the time from forward passes to optimizer steps, relative to plain TorchTitan's
     blocked      the time between steps in one interval, beyond plain TorchTitan's: the mean, and the first interval
     longest      the longest time between two steps
+    plan         the utilization that `plan` predicts from plain TorchTitan's step time; compare with "training"
     stall_s, mfu what the island's events report for one interval, and as a share of the measured MFU
     host, device peak bytes per parameter beyond plain TorchTitan's, on rank 0 and without the copy for a save
 """
@@ -50,7 +51,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.gpu_throughput.arms import KINDS, VARIANTS, Arm
-from benchmarks.gpu_throughput.job import SEQ_LEN, SYNC_EVERY, WARM_STEPS, Job, Measured, is_stub
+from benchmarks.gpu_throughput.job import LOG_EVERY, SEQ_LEN, SYNC_EVERY, WARM_STEPS, Job, Measured, is_stub
 from benchmarks.paired import machine
 from harness.events import events
 from torchtitan_diloco import assets
@@ -66,6 +67,7 @@ COLUMNS = (
     "blocked",
     "first",
     "longest",
+    "plan",
     "stall_s",
     "mfu",
     "host",
@@ -99,7 +101,7 @@ def step_s(measured: Measured) -> float:
     return fmean(measured.compute_s[WARM_STEPS:]) + fmean(gaps(measured))
 
 
-def row(arm: Arm, measured: Measured, plain: Measured, step_tokens: int) -> list[str]:
+def row(arm: Arm, measured: Measured, plain: Measured, step_tokens: int, planned: float | None) -> list[str]:
     def training(each: Measured) -> float:
         return 1 - fmean(gaps(each)) / step_s(each)
 
@@ -113,6 +115,7 @@ def row(arm: Arm, measured: Measured, plain: Measured, step_tokens: int) -> list
         f"{step_s(plain) / step_s(measured):.1%}",
         f"{training(measured) / training(plain):.1%}",
         *(f"{seconds:.3f} s" for seconds in (blocked_s(None), blocked_s(SYNC_EVERY), max(gaps(measured)))),
+        "" if planned is None else f"{planned:.1%}",
         *reported(arm, measured, step_tokens),
         f"{host / measured.parameters:.1f}",
         f"{(measured.device_bytes - plain.device_bytes) / measured.parameters:.2f}",
@@ -122,12 +125,15 @@ def row(arm: Arm, measured: Measured, plain: Measured, step_tokens: int) -> list
 def reported(arm: Arm, measured: Measured, step_tokens: int) -> list[str]:
     """Return what the island itself says of its stalls and its MFU."""
     folder = arm.folder / "outputs/run/island-0"
-    steps = [event for event in events(folder, "inner") if event["step"] > SYNC_EVERY // 2]
-    if is_stub() or not steps:
+    steps = [event for event in events(folder, "inner") if event["step"] > LOG_EVERY]
+    if not steps:
         return ["", ""]
     stall_s = sum(event["stall_s"] for event in events(folder, "round"))
     ranks = step_tokens // (arm.batch * SEQ_LEN)
-    mfu = measured.flops_per_token * step_tokens / step_s(measured) / (ranks * measured.peak_flops)
+    # The events cover whole multiples of `metrics.log_freq`, and each step's time includes the sync that follows it.
+    covered = slice(LOG_EVERY, LOG_EVERY * (len(steps) + 1))
+    mean_s = fmean(measured.compute_s[covered]) + fmean(measured.gap_s[covered])
+    mfu = measured.flops_per_token * step_tokens / mean_s / (ranks * measured.peak_flops)
     reported_mfu = 1 / fmean(1 / event["mfu"] for event in steps)
     return [f"{stall_s * SYNC_EVERY / len(measured.numbers):.3f} s", f"{reported_mfu / mfu:.1%}"]
 
@@ -177,7 +183,7 @@ def measure(options: argparse.Namespace, workspace: Path, stack: ExitStack) -> T
             table.title = (
                 f"{plain.device}, {plain.parameters:,} parameters, slow link {8 * slow_rate / 1e9:.2f} Gbit/s"
             )
-        cells = row(arm, measured, plain, step_tokens)
+        cells = row(arm, measured, plain, step_tokens, arm.planned_utilization(step_s(plain), slow_rate))
         print(*cells, f"(after {time.monotonic() - began:.0f} s)", sep=" | ", file=sys.stderr, flush=True)
         table.add_row(*cells)
         shutil.rmtree(arm.folder / "outputs", ignore_errors=True)

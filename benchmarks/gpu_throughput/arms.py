@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import subprocess
 import sys
 import time
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from torchtitan_diloco.util.process import Child
 MODULE = "benchmarks.gpu_throughput.trainers"
 HUB = {"transport.kind": "hub"}
 STEPS_AFTER_SAVE = 7
+LOOPBACK_BYTES_PER_S = 5e9
 
 RUN_FILE = {
     "training.tokens": 10**10,
@@ -61,6 +63,7 @@ class Arm:
         kind, *self._variants = name.split("+")
         self.name = name
         self.batch = job.batch
+        self._ranks = ranks
         self.folder = workspace / name
         self.folder.mkdir()
         self._kind = KINDS[kind]
@@ -84,19 +87,22 @@ class Arm:
         trainer = ["-m", "torchtitan.train", "--module", MODULE, "--config", self._kind.function]
         self._start([*torchrun, f"--master-port={free_port()}", *trainer], f"island-{island}", job)
 
-    def _start(self, words: list[str], name: str, job: Job) -> None:
-        variables = {
+    def _environment(self, job: Job) -> dict[str, str]:
+        return os.environ | {
             VARIABLE: msgspec.json.encode(job).decode(),
             "PYTHONPATH": os.pathsep.join([os.environ.get("PYTHONPATH", ""), str(Path(__file__).parents[2])]),
             "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{self._port}",
             "GLOO_SOCKET_IFNAME": "lo",
             "OMP_NUM_THREADS": "1",  # as torchrun sets it for a node with several GPUs
         }
+
+    def _start(self, words: list[str], name: str, job: Job) -> None:
+        variables = self._environment(job)
         if name == "server":
             del variables["OMP_NUM_THREADS"]
         with open(self.folder / f"{name}.log", "wb") as log:
             command = [sys.executable, *words]
-            options: dict[str, Any] = {"cwd": self.folder, "env": os.environ | variables}
+            options: dict[str, Any] = {"cwd": self.folder, "env": variables}
             self._children.append(
                 Child(command, stdout=log, stderr=log, parent_death_signal=signal.SIGKILL, **options)
             )
@@ -150,6 +156,26 @@ class Arm:
         lines.append(f"data.sources = [{{ path = {json.dumps(str(self.folder.parent / 'corpus'))} }}]")
         (self.folder / "run.toml").write_text("\n".join(lines) + "\n")
         self._start(["-m", "torchtitan_diloco", *server, "run.toml"], "server", self._job)
+
+    def planned_utilization(self, step_s: float, slow_bytes_per_s: float) -> float | None:
+        """Return what `plan` predicts for the arm's file on this machine, or None if the arm is not this package's."""
+        if self._kind.function != "diloco":
+            return None
+        cores = os.cpu_count()
+        (self.folder / "sites").mkdir()
+        profile = f'gpu = "H200 141 GB"\ngpus_per_node = {self._ranks}\ncpus_per_node = {cores}\n'
+        (self.folder / "sites/here.toml").write_text(profile)
+        rate = slow_bytes_per_s if "slow" in self._variants else LOOPBACK_BYTES_PER_S
+        options = [
+            "--site=here",
+            f"--step-s={step_s}",
+            f"--wan={8 * rate / 1e9:.3f}Gbit,0ms",
+            f"--merge-threads={cores}",
+        ]
+        command = [sys.executable, "-m", "torchtitan_diloco", "plan", "run.toml", "--json", *options]
+        printed = subprocess.check_output(command, cwd=self.folder, env=self._environment(self._job))
+        plan = json.loads(printed)
+        return plan["utilization"] / (1 - plan["saving_loss"])  # the arm ends before its saves would recur
 
     def end(self) -> None:
         for child in self._children:

@@ -8,6 +8,7 @@ from msgspec import Struct
 VARIABLE = "GPU_THROUGHPUT"
 SEQ_LEN = 2048
 SYNC_EVERY = 20
+LOG_EVERY = 10
 WARM_STEPS = 2
 """The steps that compile the model. They end before any result is applied."""
 

@@ -25,9 +25,9 @@ from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
 
 import torchtitan_diloco
-from benchmarks.gpu_throughput.job import SEQ_LEN, SYNC_EVERY, VARIABLE, Job, Measured, is_stub
+from benchmarks.gpu_throughput.job import LOG_EVERY, SEQ_LEN, SYNC_EVERY, VARIABLE, Job, Measured, is_stub
 from torchtitan_diloco.config_registry import with_diloco
-from torchtitan_diloco.island import pinned
+from torchtitan_diloco.island import device_clock, pinned
 from torchtitan_diloco.island.step_checks import LearningCheck
 
 JOB = msgspec.json.decode(os.environ[VARIABLE], type=Job)
@@ -43,6 +43,12 @@ class HostEvent:
 
     def record(self) -> None:
         self._seconds = time.perf_counter() - self._downloads_s()
+
+    def query(self) -> bool:
+        return True
+
+    def synchronize(self) -> None:
+        """The event was reached when it was recorded."""
 
     def elapsed_time(self, end: "HostEvent") -> float:
         return 1000 * (end._seconds - self._seconds)
@@ -132,7 +138,9 @@ def _install() -> None:
     # All arms import their modules side by side, and then wait for their turn.
     (FOLDER / f"ready-{int(JOB.is_peer)}").touch()
     _await(FOLDER / "turn")
-    if is_stub():  # a lone rank reads its random state from the device, which the stub makes up
+    if is_stub():
+        device_clock._timed_event = _now
+        # A lone rank reads its random state from the device, which the stub makes up.
         torch.nn.init._no_grad_normal_ = torch.nn.init._no_grad_trunc_normal_ = lambda tensor, *_, **__: (
             tensor
         )
@@ -159,7 +167,7 @@ def _shaped(config: Any, spec: Any) -> Any:
     config.lr_scheduler.warmup_steps = 200
     config.activation_checkpoint = None
     config.compile.enable = not is_stub()
-    config.metrics.log_freq = 10
+    config.metrics.log_freq = LOG_EVERY
     config.profiler.enable_profiling = False
     config.checkpoint.interval = 500
     config.debug.seed = 1

@@ -168,7 +168,9 @@ def _without_saves(scenario: Scenario) -> Timing:
         sync_period = max(interval, hub_s, _pipelined_s(causes, slots), following_s)
     else:
         stalls = (_stall_s(scenario, island, exchange_s, slots) for island in islands)
-        interval = sync_period = max(slots * exchange_s, hub_s, *map(sum, zip(busy, stalls, strict=True)))
+        is_pipelined = HUB_CPU in causes and _overlaps_slots(scenario)
+        exchanges_s = _pipelined_s(causes, slots) if is_pipelined else slots * exchange_s
+        interval = sync_period = max(exchanges_s, hub_s, *map(sum, zip(busy, stalls, strict=True)))
         periods = [interval] * len(islands)
     shares = [island.compute_s / period for island, period in zip(islands, periods, strict=True)]
     utilization = _mean(scenario, shares)
@@ -188,6 +190,15 @@ def _without_saves(scenario: Scenario) -> Timing:
         bottleneck = max(lost, key=lost.__getitem__)
     timing = Timing(interval, sync_period, causes, shares, utilization, bottleneck, load.core_s)
     return _bounded(scenario, timing) if sync.traits.hub_clock else timing
+
+
+def _overlaps_slots(scenario: Scenario) -> bool:
+    """Return whether an upload to a hub can run beside the merge and the download of the slot before.
+
+    That has been measured only for islands whose step is no longer than the overlap.
+    """
+    has_short_steps = all(island.stride <= scenario.config.semi_sync.overlap for island in scenario.islands)
+    return has_short_steps and resources.slots_in_flight(scenario.config) > 1
 
 
 def _pipelined_s(causes: dict[str, float], slots: int) -> float:

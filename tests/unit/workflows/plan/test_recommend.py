@@ -222,3 +222,12 @@ def test_decoupled_comes_with_elastic_data_and_keeps_the_runs_tolerance(planned)
     advice = planned(UNEQUAL, more)["recommendation"]
     assert advice["settings"].items() >= expected.items()
     assert any("Remove lighthouse.first_island" in note for note in advice["notes"])
+
+
+@pytest.mark.parametrize("transport", ["", HUB], ids=["lighthouse", "hub"])
+def test_the_defaults_hide_the_exchange_on_a_link_with_twice_the_needed_rate(planned, transport):
+    options = "--step-s 1 --merge-threads 8 --checkpoint.enable false"
+    free = planned(f"--wan 100Gbit,10ms {options}", transport)
+    needed_mbit = 8 * max(free["bytes_sent"], free["bytes_received"]) / free["interval_s"] / 1e6
+    assert planned(f"--wan {2 * needed_mbit:.0f}Mbit,10ms {options}")["utilization"] >= 0.98
+    assert planned(f"--wan {0.8 * needed_mbit:.0f}Mbit,10ms {options}")["utilization"] < 0.8
