@@ -38,7 +38,7 @@ from torchtitan_diloco.slurm.script import script_of, script_paths
 from torchtitan_diloco.slurm.sites.profiles import Profile, load_site, site_here, site_names
 from torchtitan_diloco.slurm.sites.requirements import kind_at
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths, RunPaths, island_name
-from torchtitan_diloco.store.pins import is_stored_state, pin, pin_of
+from torchtitan_diloco.store.pins import is_pin_of, is_stored_state, pin, pin_of
 from torchtitan_diloco.workflows.check.hub_defaults import with_defaults_of_hub
 
 DRAIN = "USR2"
@@ -270,8 +270,10 @@ def pin_origin(config: RunConfig) -> None:
         return
     if Path(origin).parent == IslandPaths(folder).origins:  # the original is gone already
         return
+    pinned = pin_of(folder, origin)
     try:
-        pin(Path(origin), pin_of(folder, origin))
+        if not is_pin_of(pinned, Path(origin)):
+            pin(Path(origin), pinned)
     except OSError as error:
         warn(
             f"checkpoint.initial_load_path: {origin} cannot be linked or copied to {folder} ({os_reason(error)}); make "

@@ -1,5 +1,6 @@
 """Pin a checkpoint or milestone with hard links, which outlive its pruning and take no space until then."""
 
+import filecmp
 import hashlib
 import os
 import shutil
@@ -23,6 +24,14 @@ def pin(source: Path, target: Path) -> None:
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
     sync(target.parent)
+
+
+def is_pin_of(pinned: Path, source: Path) -> bool:
+    """Return whether both folders list the same files and hashes. A rollback can put another state in the place of one."""
+    same, _, _ = filecmp.cmpfiles(
+        pinned, source, [StepPaths.commit_marker, StepPaths.manifest], shallow=False
+    )
+    return bool(same)
 
 
 def is_stored_state(folder: str | Path) -> bool:

@@ -167,7 +167,7 @@ def estimate(scenario: Scenario) -> Estimate:
             *share_warnings(shares(scenario)),
         ],
         steps=math.ceil(steps),
-        tokens=config.training.tokens,
+        tokens=length.own_tokens(config),
         save_rate=scenario.save_rate,
         saving_loss=timing.saving_loss,
         merge_core_s=merging.core_s,

@@ -62,14 +62,19 @@ def overwritten_share(island: Island, timing: Timing) -> float:
     return sync.overlap / island.sync_every
 
 
+def own_tokens(config: RunConfig) -> int | None:
+    """Return the tokens that a run with a budget trains on. A branch's budget also counts those of its origin."""
+    return config.training.cooldown_tokens or config.training.tokens
+
+
 def intervals(scenario: Scenario, timing: Timing, island: Island) -> float:
     """Return the number of sync intervals until an island finishes. It differs only for islands that train alone."""
     config = scenario.config
-    if config.training.tokens is None:
+    if (tokens := own_tokens(config)) is None:
         return config.training.steps / config.semi_sync.sync_every
     if config.semi_sync.traits.standalone:
-        return config.training.tokens / (island.sync_every * island.pace.tokens)
-    return config.training.tokens / (timing.interval_s * throughput(scenario, timing).merged_tokens_per_s)
+        return tokens / (island.sync_every * island.pace.tokens)
+    return tokens / (timing.interval_s * throughput(scenario, timing).merged_tokens_per_s)
 
 
 def run_steps(scenario: Scenario, timing: Timing) -> float:

@@ -132,7 +132,7 @@ def test_no_mean_spans_a_stage_that_changes_the_shares(site):
 
     state = site.train(site.train(site.first, 8), 4, asked=stage("1", {"web": 1, "new": 1}))
     assert site.steps("auto", 80) == [60, 70, 80] and site.steps("auto", 100) == []
-    with pytest.raises(UserError, match="the mixture has changed since step 90.*give at most 3"):
+    with pytest.raises(UserError, match=r"the mixture has changed since step 90.*give at most 3"):
         site.steps(4)
     site.train(state, 6, asked=stage("2", {"web": 2, "new": 2}))
     assert site.steps("auto") == [150, 160, 170, 180]
