@@ -101,7 +101,7 @@ class Report:
     of the last checkpoint. ``empty`` means that no island has joined yet. ``problems`` lists policy violations and ledger
     inconsistencies. ``missing_islands`` are known to take part but have no ledger here. ``partial`` means that they may
     have consumed samples that these ledgers do not record, so the counts are not the run's. ``divided`` names the sources of
-    which each site stores a share. ``mixtures`` is empty unless the run has changed its weights.
+    which each site stores a share. ``mixtures`` is empty unless the run has changed its weights, or is a branch.
     """
 
     slot: int = -1
@@ -440,7 +440,9 @@ def _follow(
 
 def _mixtures(chain: Sequence[Entry], sources: Mapping[str, Mapping[str, Any]]) -> list[Mixture]:
     commits = [entry for entry in chain if entry["kind"] == "commit"]
-    if not any("mixture" in entry for entry in commits):
+    # The counts of the epochs include what a branch's run has read, so they do not show the branch's own mixture.
+    begins_later = len(sources) > 1 and any(entry["slot"] for entry in commits[:1])
+    if not (begins_later or any("mixture" in entry for entry in commits)):
         return []
     names = dict(zip(sources, stage_names([about["path"] for about in sources.values()]), strict=True))
     found = []
