@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+from collections import Counter
 from contextlib import ExitStack
 
 import pytest
@@ -112,8 +113,8 @@ def test_a_cooldown_finishes_beside_its_run_with_the_mixture_that_validate_print
             audit = json.loads(
                 logins[0](PROGRAM, "data", "audit", *(str(run.path) for run in runs), "--json")
             )
-            consumed = {each["path"]: each["consumed"] for each in audit["epochs"] if each["epoch"] == 0}
-            share = consumed["data/web"] / sum(consumed.values())
+            consumed = sum((Counter(each["consumed"]) for each in audit["mixtures"]), Counter())
+            share = consumed["web"] / consumed.total()
             print(f"{name}: validate says {planned:.1%} web, and the audit {share:.1%}")
             # A stage begins up to two sync intervals after its threshold, which are 7% of the main run.
             assert share == pytest.approx(planned, abs=0.05 if name == "main" else 0.02)

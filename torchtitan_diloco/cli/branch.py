@@ -66,7 +66,7 @@ def main(argv: Sequence[str]) -> int:
         raise UserError(f"--cooldown-steps {options.cooldown_steps}: give a number above 0")
     at = _tokens("--at", options.at)
     cooldown = _tokens("--cooldown", options.cooldown)
-    from torchtitan_diloco.workflows.init.branch import Request, write_branch  # slow: imports torch
+    from torchtitan_diloco.workflows.init.branch import Request, write_branch  # slow: imports Arrow
 
     request = Request(
         output=options.output,

@@ -62,7 +62,7 @@ class Milestone:
         time: When it was written, in epoch seconds.
         outer: The result of ``OuterState.describe``; None under a method without a shared anchor.
         hub: The run spec and the hub's entries for the tensors (see ``hub.storage.tensor_files``); None on an island.
-        tokens: The merged tokens of a run with a budget. Releases up to 1.0.0 do not record them.
+        tokens: The merged tokens; None up to release 1.0.0, and on an island of a run without a budget.
         marks: The counts of tokens that it is kept for (see ``token_marks``). If there are any, it is never pruned.
     """
 

@@ -5,6 +5,7 @@ import shutil
 import socket
 import tomllib
 import zipfile
+from collections import Counter
 from contextlib import chdir
 from pathlib import Path
 
@@ -12,13 +13,15 @@ import pytest
 
 from harness.events import events
 from tests.helpers import islands, tiny
+from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED
 from tests.unit.slurm.test_command import slurm  # noqa: F401
 from torchtitan_diloco import api
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.observe.milestone_command import _export_command
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.views.completion import budget_fields, stage_fields
@@ -69,9 +72,11 @@ def branch(options, run="main.toml"):
     return tomllib.loads(Path("anneal.toml").read_text())
 
 
-def shares_read(run="outputs/anneal"):
-    consumed = {each.path: each.consumed for each in audit_run([Path(run)]).epochs if each.consumed}
-    return {path: count / sum(consumed.values()) for path, count in consumed.items()}
+def shares_read():
+    consumed = sum(
+        (Counter(each.consumed) for each in audit_run([Path("outputs/anneal")]).mixtures), Counter()
+    )
+    return {name: count / consumed.total() for name, count in consumed.items()}
 
 
 def printed(capsys):
@@ -179,6 +184,27 @@ def test_a_mistake_names_its_remedy_and_leaves_nothing(options, said, capsys):
     assert said in printed(capsys) and set(Path().iterdir()) == before
 
 
+def test_a_file_with_another_model_than_the_runs_is_refused(capsys):
+    Path("main.toml").write_text(MAIN.replace("dim = 32", "dim = 64"))
+    assert dispatch(["branch", "main.toml", "--cooldown", "1K"]) == 2
+    assert "model.dim was 32 and is 64" in printed(capsys) and not list(Path().glob("*anneal*"))
+
+
+def test_a_run_folder_stands_for_its_stored_settings():
+    Path("outputs/main/config.toml").write_text(to_toml(load_config("main.toml").config))
+    Path("outputs/main").rename("moved")
+    assert branch("--step 16 --cooldown 1K", "moved")["data"]["sources"][0]["weight"] == 3
+    assert dispatch(["validate", "anneal.toml"]) == 0
+
+
+def test_only_the_other_milestones_are_exported_as_a_mean():
+    found = list_milestones(MILESTONES)
+    assert {("--average" in _export_command(one), bool(one.marks)) for one in found} == {
+        (True, False),
+        (False, True),
+    }
+
+
 def test_a_branch_in_the_hubs_folder_uses_the_credentials_and_replaces_no_file_of_a_site(capsys):
     Path("main.toml").write_text(MAIN + HUB)
     assert dispatch(["hub", "init", "main.toml"]) == 0
@@ -276,8 +302,9 @@ def test_a_rollback_shows_its_tokens_and_the_next_stage_before_an_island_starts(
 def test_a_run_of_release_1_0_0_can_be_branched():
     with zipfile.ZipFile(RELEASED / "fa2fd69c/stored.zip") as archive:
         archive.extractall()
-    branch("--cooldown-steps 8", "tiny.toml")
-    train("anneal.toml")
+    with scenario.tiny_model():
+        branch("--cooldown-steps 8", "tiny.toml")
+        train("anneal.toml")
     inner = events(Path("outputs/anneal/island-0"), "inner")
     assert [event["step"] for event in inner] == list(range(9, 17))
     last = events(Path("outputs/tiny/island-0"), "inner")[-1]

@@ -265,7 +265,7 @@ def inherited_weights(config: RunConfig, point: BranchPoint) -> dict[str, float]
         described = {"path": source.path, "weight": weight, "setting": source.weight}
         name, entry = ready.get(source.path, (recorded.get(source.path, source.path), described))
         sources[name] = entry
-    _, weights = _inherited(config, point, sources).changes.get(WEIGHTS, ({}, {}))
+    weights: Mapping[str, float] = _inherited(config, point, sources).changes.get(WEIGHTS, [{}, {}])[1]
     return {entry["path"]: weights[name] for name, entry in sources.items() if name in weights}
 
 

@@ -124,7 +124,7 @@ class RunHubFolder(HubFolder):
             authority = {self.site_ca: (self.path / CA_CERT).read_bytes()} if hub else {}
             for island, own in sites.items():
                 token = {self.site_token: f"{tokens[island_name(island)]}\n"}
-                credentials = {} if self.is_guest else {**token, **authority}
+                credentials: dict[str, str | bytes] = {} if self.is_guest else {**token, **authority}
                 self._write({**own, **credentials}, self.files_for(island))
         return hub
 

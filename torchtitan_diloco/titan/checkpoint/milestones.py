@@ -106,8 +106,9 @@ class IslandMilestones:
             fill = partial(_link, checkpoint, marker, description)
             outer = description.get("outer")
             tokens, _ = description.get("own", {}).get("merged", (None, None))
-            has_marks = self._keeps_marks and outer and tokens
-            marks = self._writer.due_marks(step, tokens, outer) if has_marks else range(0)
+            marks = range(0)
+            if self._keeps_marks and outer and tokens:
+                marks = self._writer.due_marks(step, tokens, outer)
             written = self._writer.offer(step, fill, is_final, first_step(outer), tokens, marks)
         except OSError as error:
             self._failed = True

@@ -19,6 +19,7 @@ from torchtitan_diloco.errors import UserError, writing_to
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.store.pins import pin
+from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.init.branch.data import lengthen_sequences, set_mixture
 from torchtitan_diloco.workflows.init.branch.document import BranchDraft
 from torchtitan_diloco.workflows.init.branch.origin import choose_origin
@@ -78,7 +79,7 @@ def write_branch(file: Path, request: Request) -> tuple[Resolved, list[str]]:
         undo.callback(shutil.rmtree, pinned)
         trial = Path(scratch, request.output.name)
         set_length(draft, point, origin.progress, request.cooldown, request.cooldown_steps, trial)
-        with_cooldown(draft.load(trial).config)
+        _require_fit(draft.load(trial))
         draft.write()
         undo.pop_all()
     return load_config(request.output), [*draft.remarks, *_cautions(run, request.output)]
@@ -114,6 +115,13 @@ def _require_free(run: Resolved, output: Path, pinned: Path) -> None:
     for path in (output, pinned, run_folder(run.config).with_name(name)):
         if os.path.lexists(path):
             raise already_exists(path)
+
+
+def _require_fit(branch: Resolved) -> None:
+    """Raise UserError if a job would refuse the origin, as when the run was started with another model than its file's."""
+    with_cooldown(branch.config)
+    purpose = findings.Purpose(stops_at=(findings.initial_weights,)).only_stopping()
+    findings.require_no_errors(findings.check(branch, purpose))
 
 
 def _cautions(run: Resolved, output: Path) -> Iterator[str]:

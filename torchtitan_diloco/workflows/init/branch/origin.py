@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.parsing.reader import island_configs
@@ -10,7 +11,9 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.store.milestones import tokens_in
-from torchtitan_diloco.workflows.export.checkpoints import Checkpoint, stored_states
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.workflows.export.checkpoints import Checkpoint
 
 NEAR = 0.01
 """The share by which the merged tokens of a state may differ from those that are asked for."""
@@ -27,7 +30,7 @@ class Origin:
     marks: range = range(0)
 
     @classmethod
-    def of(cls, state: Checkpoint) -> "Origin":
+    def of(cls, state: "Checkpoint") -> "Origin":
         tokens = tokens_in(state.outer["outer"], state.files)
         if milestone := state.milestone:
             return cls(state.folder, True, state.step, milestone.tokens or tokens, milestone.marks)
@@ -63,6 +66,8 @@ def choose_origin(config: RunConfig, at: int | None, step: int | None) -> Origin
 
 def _stored(config: RunConfig) -> tuple[list[Origin], list[Origin]]:
     """List the checkpoints and the milestones of the run's history that a branch can start from."""
+    from torchtitan_diloco.workflows.export.checkpoints import stored_states  # slow: imports torch
+
     folders = [run_folder(view) for view in (config, *island_configs(config))]
     folder = next((each for each in folders if RunPaths(each).island_folders()), folders[0])
     try:
