@@ -219,8 +219,8 @@ def init_from_file(file: Path, hosts: Sequence[str] = (), days: int = DAYS) -> N
     variables = folder.path / host_scripts.variables_name(config.job.name)
     private = host_scripts.private_variables(uses_rclone(config.hub))
     dropped = [name for name in host_scripts.stored_variables(variables) if name not in os.environ]
-    log = with_ending(host_scripts.LOG_FILE, folder.suffix * folder.is_guest)
-    script = with_ending(BACKUP, folder.suffix * folder.is_guest)
+    log = with_ending(host_scripts.LOG_FILE, folder.suffix)
+    script = with_ending(BACKUP, folder.suffix)
     files = {
         service: host_scripts.unit_text(config.job.name, file, written, folder.path, log),
         variables.name: host_scripts.variables_text(private),

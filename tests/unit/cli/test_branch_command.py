@@ -184,6 +184,15 @@ def test_a_mistake_names_its_remedy_and_leaves_nothing(options, said, capsys):
     assert said in printed(capsys) and set(Path().iterdir()) == before
 
 
+@pytest.mark.parametrize("web", ["$NOT_SET_HERE/web", "elsewhere"])
+def test_the_weights_are_found_on_a_host_with_other_paths_and_no_corpora(web):
+    for corpus in ("web", "math"):
+        shutil.rmtree(corpus)
+    Path("main.toml").write_text(MAIN.replace('"web"', f'"{web}"').replace("web =", f"{Path(web).name} ="))
+    written = branch("--at 512 --cooldown 1K")
+    assert [(one["path"], one["weight"]) for one in written["data"]["sources"]] == [(web, 3), ("math", 1)]
+
+
 def test_a_file_with_another_model_than_the_runs_is_refused(capsys):
     Path("main.toml").write_text(MAIN.replace("dim = 32", "dim = 64"))
     assert dispatch(["branch", "main.toml", "--cooldown", "1K"]) == 2

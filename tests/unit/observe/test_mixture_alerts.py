@@ -51,6 +51,13 @@ def test_the_training_loss_may_rise_when_an_easy_source_is_dropped(tmp_path, wei
     assert bool(diverged_training(read_folders(tmp_path).islands[0].summary)) == is_raised
 
 
+def test_a_rollback_across_a_stage_forgets_its_mixture(tmp_path):
+    log = validated(mixed().train(1).event("mixture", weights={"web": 1, "junk": 9}), 3.0, 0.1)
+    log.step = 10
+    validated(log.event("rewind", to=10, generation=1), 3.0, 9.0).write(tmp_path)
+    assert read_folders(tmp_path).islands[0].summary.held_out.last().value == 6.0
+
+
 def test_forgetting_a_lightly_replayed_source_is_visible_but_no_alert(tmp_path):
     log = EventLog().start().join().event("mixture", weights={"web": 9, "junk": 1})
     validated(validated(log, 3.0, 0.1), 2.0, 6.0).event("end").write(tmp_path / "a")

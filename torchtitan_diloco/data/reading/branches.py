@@ -3,8 +3,9 @@
 The branch's sources, sequence length and sample order may all differ from the run's.
 """
 
+import os
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -19,6 +20,7 @@ from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_divisi
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import run_name, split
 from torchtitan_diloco.data.reading.samples import (
+    Identities,
     held_out_placement,
     is_verified,
     origin_settings,
@@ -258,7 +260,7 @@ def _inherited(config: RunConfig, point: BranchPoint, sources: Sources) -> Inher
 def inherited_weights(config: RunConfig, point: BranchPoint) -> dict[str, float]:
     """Return, by path, the weights that an island's job takes from its origin instead of its file. Raises UserError."""
     ready = {one["path"]: (name, one) for name, one in _ready_sources(config).items()}
-    recorded = recorded_names(point)
+    recorded = recorded_names(point, config.data.paths)
     sources = {}
     for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
         # A corpus that is only at the sites is taken to be the one that the origin had under its path.
@@ -269,13 +271,31 @@ def inherited_weights(config: RunConfig, point: BranchPoint) -> dict[str, float]
     return {entry["path"]: weights[name] for name, entry in sources.items() if name in weights}
 
 
-def recorded_names(point: BranchPoint) -> dict[str, str]:
-    """Return the name in streams and amendments of each source that the origin's model record identifies, by path."""
+def recorded_corpora(point: BranchPoint, paths: Sequence[str]) -> dict[str, Mapping[str, Any]]:
+    """Return the identity in the origin's model record of each of a file's sources that the record has, by ``paths``.
+
+    The record has the paths of one site, after their expansion. A source is found by its path, or else by the last name
+    in that, or else by its place in the list.
+    """
+    recorded: Identities = point.settings().get(CORPORA, {})
+    places = {path: place for listed in (recorded, paths) for place, path in enumerate(listed)}
+    keys: tuple[Callable[[str], object], ...] = (str, os.path.basename, places.get)
+    found: dict[str, str] = {}
+    for key in keys:
+        free = [path for path in recorded if path not in found.values()]
+        for path in (each for each in paths if each not in found):
+            if len(matches := [other for other in free if key(other) == key(path)]) == 1:
+                found[path] = matches[0]
+                free.remove(matches[0])
+    return {path: recorded[other] for path, other in found.items() if recorded[other]["digest"]}
+
+
+def recorded_names(point: BranchPoint, paths: Sequence[str]) -> dict[str, str]:
+    """Return the name in streams and amendments of each of the `recorded_corpora`."""
     settings = point.settings()
     return {
         path: run_name(identity, settings["data"]["held_out"], recorded_placement(settings))
-        for path, identity in settings.get(CORPORA, {}).items()
-        if identity["digest"]
+        for path, identity in recorded_corpora(point, paths).items()
     }
 
 

@@ -33,6 +33,7 @@ from torchtitan_diloco.config.validation.consistency import (
 )
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.manifest import load_manifest
+from torchtitan_diloco.data.reading.branches import recorded_corpora
 from torchtitan_diloco.data.reading.held_out import run_name, split
 from torchtitan_diloco.data.reading.joined import joined_digest
 from torchtitan_diloco.data.reading.listed import (
@@ -354,22 +355,23 @@ def config_in_effect(config: RunConfig) -> RunConfig:
     return config
 
 
-def weights_at(config: RunConfig, point: BranchPoint) -> list[float]:
-    """Return the weights that a state of the run has in effect for the sources of an island's file."""
-    recorded = point.settings().get(CORPORA, {})
+def weights_at(config: RunConfig, point: BranchPoint) -> list[float] | None:
+    """Return the weights that a state of the run has in effect for the sources of an island's file.
+
+    It needs none of the corpora. None means that the state's weights cannot be matched with these sources.
+    """
     paths = config.data.paths
-    corpora = _corpora(config) | recorded
-    if len(recorded) == len(paths) and recorded.keys().isdisjoint(
-        paths
-    ):  # the site has expanded or renamed them
-        corpora = dict(zip(paths, recorded.values(), strict=True))
-    # The state has given no weight to a source that was added to the file since.
-    known = {path: corpora.get(path, {"digest": "", "sequences": 0}) for path in paths}
-    is_identified = all(known[source.path]["digest"] for source in config.data.sources if source.weight)
-    if WEIGHTS not in point.amended() and is_identified:  # this machine need not have the corpora's sizes
-        return weights_of(config.data.sources, [known[path]["sequences"] for path in paths])
-    amended = Amended(config, point.amendments, {}, _listed(config, known) if is_identified else ())
-    return list(amended.in_effect()[WEIGHTS])
+    # A source that the record lacks has had no weight, unless an amendment identifies it.
+    corpora = {path: {"digest": "", "sequences": 0} for path in paths} | recorded_corpora(point, paths)
+    amended = point.amended().get(WEIGHTS)
+    if amended is None:
+        sizes = [corpora[path]["sequences"] for path in paths]
+        return weights_of(config.data.sources, sizes) if any(sizes) else estimated_weights(config)
+    sources = _listed(config, corpora)
+    names = names_in_run(sources, point.amendments).values()
+    if any(weight and name not in names for name, weight in amended[1].items()):
+        return None
+    return list(Amended(config, point.amendments, {}, sources).in_effect()[WEIGHTS])
 
 
 def _is_of_run(hub: Described, config: RunConfig) -> bool:

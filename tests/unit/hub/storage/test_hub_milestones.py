@@ -131,12 +131,14 @@ def test_a_refused_milestone_is_reported_and_does_not_stop_the_hub(tmp_path, mon
 def test_the_first_state_past_each_multiple_of_the_tokens_is_kept_through_restarts_and_pruning(tmp_path):
     tokens = []
     for _ in range(2):
-        store, hub, talkers = start(tmp_path, save_interval_s=3600, milestones_kept=2, milestone_tokens=EVERY)
+        store, hub, talkers = start(tmp_path, save_interval_s=3600, milestones_kept=2, milestone_tokens=90)
         for _ in range(7):
             commit(hub, talkers, hub.run.state.slot)
             store.wait_for_save()
             tokens.append(hub.run.state.merged_tokens)
         store.close()
-    marks = range(EVERY, tokens[-1] + 1, EVERY)
+    marks = range(90, tokens[-1] + 1, 90)
     kept = [(one.marks.start, one.tokens) for one in store.milestones() if one.marks]
-    assert len(kept) > 2 and kept == [(mark, next(count for count in tokens if count >= mark)) for mark in marks]
+    assert len(kept) > 2 and kept == [
+        (mark, next(count for count in tokens if count >= mark)) for mark in marks
+    ]

@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from torchtitan_diloco.config.parsing.reader import for_island, island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stages import stage_names
-from torchtitan_diloco.data.reading.branches import recorded_names
+from torchtitan_diloco.data.reading.branches import recorded_corpora, recorded_names
 from torchtitan_diloco.data.reading.held_out import held_out_count
 from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.tokens.listing import is_token_source
@@ -36,6 +36,10 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None) -> No
         return
     names = stage_names(view.data.paths)
     weights = weights_at(view, point) if given is None else _parsed(given, names)
+    if weights is None:
+        raise UserError(
+            f"{SOURCES}: the file lacks a source of the origin's mixture; add it, or give --weights"
+        )
     is_configured = given is None and WEIGHTS not in point.amended()
     by_name = dict(zip(names, weights, strict=True))
     for table, config in list(draft.written(SOURCES)):
@@ -131,8 +135,9 @@ def _describe_repeats(draft: BranchDraft, point: BranchPoint) -> str:
     for stream, position in positions.items():
         read[split(stream)[0]] += position
     epochs = {}
-    for path, name in recorded_names(point).items():
-        sequences = settings[CORPORA][path]["sequences"]
+    corpora = recorded_corpora(point, view.data.paths)
+    for path, name in recorded_names(point, view.data.paths).items():
+        sequences = corpora[path]["sequences"]
         epochs[path] = read[name] / (sequences - held_out_count(sequences, settings["data"]["held_out"]))
     weights = draft.weights or estimated_weights(view)
     if not (epochs and any(weights)):

@@ -4,6 +4,7 @@ import math
 from pathlib import Path
 
 from torchtitan_diloco.config.branches import MIN_COOLDOWN_STEPS
+from torchtitan_diloco.config.resolved import ABSENT
 from torchtitan_diloco.config.validation.budget import COOLDOWN
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.branch_point import BranchPoint
@@ -34,6 +35,8 @@ def set_length(
         return
     for key in ("training.tokens", COOLDOWN, "lr_scheduler.decay_ratio", "lr_scheduler.total_steps"):
         draft.drop(key)
+    for key in ("lr_scheduler.decay_ratio", "lr_scheduler.total_steps") if draft.run.job.base else ():
+        draft.put(key, ABSENT)  # or else the config function would set it
     if tokens and merged:
         share = tokens / (merged + tokens)
         positions = max(draft.run.training.steps, math.ceil(MIN_COOLDOWN_STEPS / share))
