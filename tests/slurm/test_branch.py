@@ -20,7 +20,7 @@ from torchtitan_diloco.store.milestones import list_milestones
 PROGRAM = "torchtitan-diloco"
 MAIN = """
 model = { name = "llama3", n_layers = 1, dim = 32, n_heads = 2, ffn_dim = 64, hf_assets_path = "bundled:bpe2048" }
-training = { local_batch_size = 4, seq_len = 64, tokens = "60K", steps = 200, mixed_precision_param = "float32" }
+training = { local_batch_size = 4, seq_len = 64, tokens = "160K", steps = 400, mixed_precision_param = "float32" }
 lr_scheduler = { warmup_steps = 2, decay_ratio = 0.0 }
 milestones.tokens = "20K"
 validation.enable = false
@@ -116,8 +116,8 @@ def test_a_cooldown_finishes_beside_its_run_with_the_mixture_that_validate_print
             consumed = sum((Counter(each["consumed"]) for each in audit["mixtures"]), Counter())
             share = consumed["web"] / consumed.total()
             print(f"{name}: validate says {planned:.1%} web, and the audit {share:.1%}")
-            # A stage begins up to two sync intervals after its threshold, which are 7% of the main run.
-            assert share == pytest.approx(planned, abs=0.05 if name == "main" else 0.02)
+            # A stage begins up to two sync intervals after its threshold, which are 3% of the main run.
+            assert share == pytest.approx(planned, abs=0.03 if name == "main" else 0.02)
             assert not any(each["repeated"] for each in audit["epochs"])
         assert planned == 0.8
         assert not any(logins[0].folder.glob("outputs/anneal/island-0/origins"))
