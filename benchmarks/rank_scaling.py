@@ -154,11 +154,12 @@ def blocking_reads(*, reads_ahead: bool) -> float:
             os.fsync(file.fileno())
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     walk = Walk([Source.cut(samples.digest, len(samples), shards=64, seed=0)], CALL_RANKS)
-    reader = ReadAhead([samples], 0, 1, BATCHES if reads_ahead else sys.maxsize)
+    reader = ReadAhead([samples], 0, 1)
+    per_step = BATCHES if reads_ahead else sys.maxsize
     faults = []
     for _ in range(1 + STEPS):
         for _ in range(BATCHES):
-            reader.next_batch(walk)
+            reader.next_batch(walk, per_step)
         faults.append(resource.getrusage(resource.RUSAGE_THREAD).ru_majflt)
         time.sleep(0.25)  # the GPUs compute
     return (faults[-1] - faults[0]) / STEPS

@@ -45,6 +45,7 @@ def recipe_tables(file: Path) -> dict[str, Any]:
     tables.get("milestones", {}).pop("export", None)
     if tables.pop("stages", None):
         del tables["data"]["sources"][1:]
+        del tables["data"]["temperature"], tables["data"]["max_epochs"]
     return tables
 
 

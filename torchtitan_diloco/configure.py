@@ -15,11 +15,11 @@ from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
-from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.titan import graphs_off_note, require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
+from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.outer.samples import assignment
@@ -82,6 +82,9 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
             seed=config.data.seed,
             shards=config.data.shards,
             mixes_by_lease=config.data.mixing == "by_lease",
+            temperature=config.data.temperature,
+            max_epochs=config.data.max_epochs,
+            budget=config.training.tokens or 0,
             held_out=config.data.held_out,
             held_out_from=placement,
             known=corpora,

@@ -206,6 +206,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         training = config.training
         sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard
         self.tokens_per_step = self.gradient_accumulation_steps * sequences * training.seq_len
+        self._batch_scale = 1
         setup = build_setup(self, self.group, self.trace, self.drain, self.started)
         self._setup = setup
         self._exchanged = setup.parameters
@@ -363,6 +364,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
     def should_continue_training(self) -> bool:
         """Stop and save if any rank is asked to drain. TorchTitan calls this before each step."""
         has_ended = self.drained or self._is_complete()
+        if not has_ended:
+            self._follow_batch_scale()
         if not has_ended and self._setup.batches:
             skip_merged_batches(self._setup.batches, self._setup, self._heartbeat)
         if not has_ended and self.group.any(self.drain.is_set()):
@@ -567,6 +570,22 @@ class DiLoCoTrainer(GraphSafeTrainer):
             move_schedule(self.lr_schedulers, self.method.schedule_step(step))
             self._follow_budget()
         self._lr_scale.set(self.method.lr_scale())
+
+    def _follow_batch_scale(self) -> None:
+        """Give the next step the batch of the run's stage. Call on all ranks, between two steps."""
+        scale = self.method.batch_scale()
+        if scale == self._batch_scale:
+            return
+        if self.has_captured_whole_step:
+            self.drain.request(
+                "a stage has changed the batch, for which the next job captures a new CUDA graph"
+            )
+        self.gradient_accumulation_steps = self.gradient_accumulation_steps // self._batch_scale * scale
+        self.tokens_per_step = self.tokens_per_step // self._batch_scale * scale
+        self.metrics_processor.tokens_per_step = self.tokens_per_step
+        self._batch_scale = scale
+        if isinstance(self._setup.feed, CorpusDataLoader):
+            self._setup.feed.batches_per_step = batches_per_step(self)
 
     def _follow_budget(self) -> None:
         """Move the last step to where the token budget ends. The island may be past it when it learns of it."""

@@ -23,9 +23,9 @@ from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.run_defaults import DefaultsSource
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.ranges import RANGES, broken_range
+from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.net.hub_commands import (
     AMEND_CHOICES,

@@ -163,7 +163,7 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     plan.sources.extend(source_uses(config, {island.id: island.tokens for island in plan.islands}))
     stored = storage(scenario, plan)
     plan.warnings.extend(quota_warnings(scenario, plan, stored, resolved.written_paths))
-    plan.warnings.extend([*warnings, *epoch_warnings(plan.sources)])
+    plan.warnings.extend([*warnings, *epoch_warnings(plan.sources, scenario.config)])
     proposals = propose_shares(scenario, plan, options.queued)
     if options.queued and not proposals:
         raise UserError(

@@ -12,14 +12,14 @@ from functools import reduce
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import DataSource, SemiSyncConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.validation.budget import COOLDOWN
 from torchtitan_diloco.errors import Absent, Finding, UserError
-from torchtitan_diloco.outer.history.amendments import LR_SCALE, SYNC_EVERY, WEIGHTS
+from torchtitan_diloco.outer.history.amendments import BATCH_SCALE, LR_SCALE, SYNC_EVERY, WEIGHTS
 from torchtitan_diloco.outer.history.in_effect import NOT_CONFIGURED
 from torchtitan_diloco.outer.history.stages import Plan, describe_stage, stage_request
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, former_names
@@ -37,7 +37,7 @@ class BranchSettings:
     Attributes:
         lr: ``optimizer.lr``; None if the trainer was not configured from a TOML file.
         sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources, and
-            as ``setting`` the value of its key ``weight``, which need not be a number. One that the site has never
+            as ``setting`` and ``name`` the values of its keys ``weight`` and ``name``. One that the site has never
             had goes by its name in stages.
         stages: Those in its file.
         is_shared: ``data.shared``.
@@ -75,6 +75,8 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
             continue
         if key == LR_SCALE:
             _inherit_lr_scale(found, last, point, own.lr)
+        elif key == BATCH_SCALE:
+            _inherit_batch_scale(found, last, own)
         elif key == WEIGHTS:
             _inherit_weights(found, last, point, own)
         elif traits.shared_anchor and (key == SYNC_EVERY or not traits.plain_average):
@@ -89,7 +91,9 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
 
 def _apply_stages(found: Inheritance, stages: Plan, own: BranchSettings) -> None:
     """Begin with the settings of stages that the branch would otherwise pass, as one at the end of the run's budget."""
-    names = stage_names([source["path"] for source in own.sources.values()])
+    names = stage_names(
+        [DataSource(path=each["path"], name=each.get("name", "")) for each in own.sources.values()]
+    )
     run_names = dict(zip(names, own.sources, strict=True))
     configured = {**NOT_CONFIGURED, SYNC_EVERY: own.semi_sync.sync_every}
     for stage in stages:
@@ -135,6 +139,21 @@ def _inherit_lr_scale(found: Inheritance, scale: float, point: BranchPoint, lr: 
                 f"the run's learning rate was amended to {trained * scale:g}, and the branch sets optimizer.lr = {lr:g}, "
                 f"which is used without the factor of {scale:g}",
                 f"set it to {trained * scale:g} to follow the run",
+            )
+        )
+
+
+def _inherit_batch_scale(found: Inheritance, scale: int, own: BranchSettings) -> None:
+    if scale == 1:
+        return
+    if own.sources:
+        found.changes[BATCH_SCALE] = [1, scale]
+        found.in_file.append(f"{scale} times its training.global_batch_size")
+    else:
+        found.warnings.append(
+            Finding(
+                f"a stage has multiplied the run's batch by {scale}, which needs [[data.sources]]",
+                "make sure that the branch's training.global_batch_size includes the factor",
             )
         )
 

@@ -17,7 +17,15 @@ from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.net.tokens import TokenFile
-from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, SOURCES, STAGES, TOKENS, WEIGHTS
+from torchtitan_diloco.outer.history.amendments import (
+    AMENDABLE,
+    BATCH_SCALE,
+    LR_SCALE,
+    SOURCES,
+    STAGES,
+    TOKENS,
+    WEIGHTS,
+)
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.store.commit_marker import Files
 from torchtitan_diloco.store.milestones import tokens_in
@@ -32,7 +40,7 @@ CANNOT_SKIP = (
     "--skip-data: the run has recorded no data positions, as before release 1.0 without [[data.sources]]; to skip the data "
     "anyway, roll back without this option while the islands train, because their loaders then keep their positions"
 )
-_SETTINGS_BY_KEY = [key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE, STAGES, SOURCES)]
+_SETTINGS_BY_KEY = [key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE, BATCH_SCALE, STAGES, SOURCES)]
 AMEND_CHOICES = (
     f"you can change {', '.join(_SETTINGS_BY_KEY)}; --weights sets "
     "the weights of the data, --lr-scale scales the inner learning rate, and --stages sends the file's [[stages]]"

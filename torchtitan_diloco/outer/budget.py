@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from torchtitan_diloco.outer.history.amendments import (
+    COMPUTED_WEIGHTS,
     FILE_PLAN,
     FOUND_SOURCE,
     LAST_STEP,
@@ -81,8 +82,8 @@ class Budget:
 
 
 def is_automatic(amendment: Amendment) -> bool:
-    """Whether the amendment only records a file's budget, stages or sources, or the run's end, and is no news to a user."""
-    return amendment.id.startswith((_CONFIGURED, _END, FILE_PLAN, FOUND_SOURCE))
+    """Whether the amendment only records what follows from a file, or the run's end, and is no news to a user."""
+    return amendment.id.startswith((_CONFIGURED, _END, FILE_PLAN, FOUND_SOURCE, COMPUTED_WEIGHTS))
 
 
 def budgets_of(amendments: Iterable[Amendment]) -> Budgets:

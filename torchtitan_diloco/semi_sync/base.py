@@ -226,6 +226,10 @@ class SemiSync(ABC):
         """Return the position in the inner learning-rate schedule after an island step."""
         return self.progress(step)
 
+    def batch_scale(self) -> int:
+        """Return the factor on the configured gradient accumulation steps of the next step, equal on all ranks."""
+        return 1
+
     def lr_scale(self) -> float:
         """Return the factor on the inner learning rate of the next step. Identical on all ranks."""
         return 1.0

@@ -10,14 +10,17 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.data.reading.listed import ListedSource, names_in_run, optional_identities
+from torchtitan_diloco.data.reading.run_mixture import RunMixture
 from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.history.amendments import (
+    BATCH_SCALE,
     LR_SCALE,
     SYNC_EVERY,
     WEIGHTS,
     Amendment,
     Changes,
     adopt,
+    at,
     history,
 )
 from torchtitan_diloco.outer.history.in_effect import (
@@ -37,6 +40,7 @@ from torchtitan_diloco.outer.history.sources import source_requests
 from torchtitan_diloco.outer.history.stages import (
     Plan,
     PlannedStage,
+    as_written,
     by_run_name,
     describe_plan,
     describe_stage,
@@ -51,6 +55,7 @@ from torchtitan_diloco.outer.history.stages import (
     threshold_of,
 )
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
+from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.store.amendment_requests import (
     ask_again,
     asked,
@@ -65,10 +70,23 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class OwnStages:
-    """What an island's file says about stages, and the sources that they name."""
+    """What an island's file says about stages, and the sources that they name.
+
+    Attributes:
+        has_computed_weights: Whether the run stores weights that follow from the sources' sizes. See `RunMixture`.
+    """
 
     plan: Plan = field(default_factory=list)
     sources: Sequence[ListedSource] = ()
+    budget: int = 0
+    has_computed_weights: bool = False
+
+    @classmethod
+    def of(cls, setup: Setup) -> "OwnStages":
+        settings = setup.settings
+        is_computed = settings.get("data.temperature") or settings.get("data.max_epochs")
+        is_stored = bool(is_computed and settings.get("data.shared"))
+        return cls(setup.stages, setup.sources, setup.tokens or 0, is_stored)
 
 
 class LiveConfig:
@@ -91,10 +109,19 @@ class LiveConfig:
         self._refused: set[str] = set()
         self._acknowledged: set[str] = set()  # adopted by any history that this job has followed
         self._reported_stages: list[dict[str, Any]] | None = None
+        self._forecasts: dict[int, Plan] = {}  # by the inherited tokens, until `agreed` changes
 
     @property
     def _plan(self) -> Plan:
         return plan_in_effect(self.agreed, self._stages.plan)
+
+    def _mixture(self, agreed: Sequence[Amendment]) -> RunMixture:
+        return RunMixture(self._stages.sources, agreed, self._stages.budget)
+
+    def _forecast(self, inherited: int) -> Plan:
+        if inherited not in self._forecasts:
+            self._forecasts[inherited] = self._mixture(self.agreed).forecast(self._plan, inherited)
+        return self._forecasts[inherited]
 
     @property
     def _run_names(self) -> dict[str, str]:
@@ -107,7 +134,7 @@ class LiveConfig:
 
     def later_stages(self, inherited: int) -> Plan:
         """Return the stages that have yet to begin, in a branch that has ``inherited`` tokens."""
-        return later_stages(self._plan, self.agreed, inherited)
+        return later_stages(self._forecast(inherited), self.agreed, inherited)
 
     def requested_weights(self) -> dict[str, float] | None:
         """Return the weights that `amend` has asked of this island, while the run has yet to adopt them. Gateway only."""
@@ -142,10 +169,13 @@ class LiveConfig:
             found |= plan_request(self.agreed, self._stages.plan)
         mixtures = [self.weights(slot), *(stage["weights"] for stage in self.later_stages(inherited))]
         found |= source_requests(self.agreed, optional_identities(self._stages.sources, mixtures))
+        mixture = self._mixture(adopt(self.agreed, found, slot))  # with the budget that this slot adopts
         stages: dict[str, Changes] = {}
         if clock.budget and clock.steps == ENDLESS:  # the final slots have no steps after them
-            due = due_stages(self._plan, self.agreed, merged, inherited)
-            stages = {stage_id(stage): self._stage_changes(stage, fit) for stage in due}
+            due = mixture.resolve(due_stages(self._plan, self.agreed, merged, inherited), merged)
+            stages = {stage_id(each): mixture.dated(self._stage_changes(each, fit), merged) for each in due}
+        if self._stages.has_computed_weights and not stages:
+            found |= mixture.request(merged)
         found |= stages
         if (folder := self._trace.folder) is not None:
             found |= self._manual_changes(folder, adopt(self.agreed, stages, slot), fit)
@@ -162,7 +192,8 @@ class LiveConfig:
                 stage_id(stage), f"the stage {describe_stage(stage)} keeps the sync interval: {error}"
             )
             del request[SYNC_EVERY]
-            return fit(request, agreed=self.agreed)
+            # An amendment needs a setting, so a stage that has no other repeats the scale in effect.
+            return fit(request or {BATCH_SCALE: self.batch_scale(ENDLESS)}, agreed=self.agreed)
 
     def _manual_changes(
         self, folder: Path, agreed: Sequence[Amendment], fit: Callable[..., Changes]
@@ -214,7 +245,7 @@ class LiveConfig:
 
     def report_stages(self, clock: SlotClock, inherited: int) -> None:
         """Write the event ``stages`` if they have changed or one has begun. It omits those that a branch has passed."""
-        plan = self._plan
+        plan = self._forecast(inherited)
         slots = {threshold_of(each.id): each.slot for each in self.agreed if is_stage(each)}
         stages = []
         for number, stage in enumerate(plan, start=2):  # the sources' own weights are the first stage
@@ -223,7 +254,7 @@ class LiveConfig:
                 stages.append({"number": number, **stage, "step": slot and clock.due(slot - 1)})
         if stages == self._reported_stages or not (plan or has_plan(self.agreed)):
             return
-        if self._reported_stages is None and self._stages.plan not in ([], plan):
+        if self._reported_stages is None and as_written(self._stages.plan) not in ([], as_written(plan)):
             logger.warning(
                 "this island follows the run's stages, not those in its file: %s", describe_plan(plan)
             )
@@ -253,6 +284,8 @@ class LiveConfig:
 
     def restore(self, agreed: tuple[Amendment, ...]) -> None:
         """Take a checkpoint's amendments, which were reported when they were adopted."""
+        if agreed != self.agreed:
+            self._forecasts = {}
         self.agreed = agreed
         self._acknowledged.update(amendment.id for amendment in agreed)
 
@@ -263,3 +296,7 @@ class LiveConfig:
     def lr_scale(self, slot: int) -> float:
         """Return the factor on the inner learning rate for the steps that lead up to ``slot``."""
         return float(settings_in_effect({}, self.agreed, slot)[LR_SCALE])
+
+    def batch_scale(self, slot: int) -> int:
+        """Return the factor on the gradient accumulation steps for the steps that lead up to ``slot``."""
+        return int(at(self.agreed, BATCH_SCALE, 1, slot))

@@ -96,9 +96,7 @@ class LoopState:
         blocks = len(self.fragments) == 1 and config.overlap == 0 and not config.traits.hub_clock
         founders = None if blocks else config.num_islands
         self.data = self._make_data(founders)
-        self.live_config = LiveConfig(
-            config, setup.trace, setup.steps, OwnStages(setup.stages, setup.sources)
-        )
+        self.live_config = LiveConfig(config, setup.trace, setup.steps, OwnStages.of(setup))
         self._source_watch = SourceWatch(setup, self.live_config)
         self.trains_through_faults = config.trains_through_faults(is_elastic=self.data.is_leased)
         self.activity = Activity() if self.trains_through_faults and self.group.is_gateway else None
@@ -323,8 +321,11 @@ class LoopState:
         return min(self.adopted_scale(), self.corrected_scale or math.inf)
 
     def adopted_scale(self) -> float:
-        # A resumed island may know of a slot whose result is not due yet.
-        return self.live_config.lr_scale(self.flights[0].slot if self.flights else self.next_slot)
+        return self.live_config.lr_scale(self.unapplied_slot())
+
+    def unapplied_slot(self) -> int:
+        """Return the first slot whose result is yet to be applied. A resumed island may know one that is not due yet."""
+        return self.flights[0].slot if self.flights else self.next_slot
 
     def find_correction(self, than: float) -> float:
         """Return the latest ``--lr-scale`` that this site or the hub has received if it is lower, or else 0. Gateway only."""

@@ -118,6 +118,9 @@ class OuterLoop(SemiSync):
     def lr_scale(self) -> float:
         return self.loop.lr_scale()
 
+    def batch_scale(self) -> int:
+        return self.loop.live_config.batch_scale(self.loop.unapplied_slot())
+
     def last_step(self) -> int:
         return self.loop.clock.last_step
 

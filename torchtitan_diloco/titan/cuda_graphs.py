@@ -24,6 +24,8 @@ class GraphSafeTrainer(Trainer):
 
     _gradients: Sequence[tuple[torch.Tensor, torch.Tensor]] = ()
     """Each parameter with the gradient that a replay adds to."""
+    has_captured_whole_step = False
+    """Whether a graph holds all passes of a step, so that their number cannot change."""
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         training = self.config.training
@@ -37,4 +39,6 @@ class GraphSafeTrainer(Trainer):
         if getattr(training, "cuda_graph_per_microbatch_group", True):
             parameters = model_parameters(self.model_parts)
             self._gradients = [(p, p.grad) for p in parameters if p.grad is not None]
+        else:
+            self.has_captured_whole_step = True
         return loss

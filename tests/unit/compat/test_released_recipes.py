@@ -25,6 +25,7 @@ FROZEN = RELEASES[6:]
 """Four recipes still changed from 0.6.0 to 0.7.0."""
 STAGED = ("14b_decoupled", "14b_three_islands")
 """These have three sources and stages since 1.0. Their jobs read the copies that `hub init` has made for the sites."""
+OF_THE_MIXTURE = ("data.sources", "data.temperature", "data.max_epochs", "stages")
 
 
 @pytest.fixture(autouse=True)
@@ -76,9 +77,7 @@ def changes(file: Path, *, has_begun: bool) -> list[str]:
     now = compared(init.RECIPES / file.name, defaults if has_begun else None)
     changed = differences(compared(file, defaults), now, ())
     if file.stem in STAGED:
-        changed = [
-            key for key in changed if not key.partition(": ")[2].startswith(("data.sources", "stages"))
-        ]
+        changed = [key for key in changed if not key.partition(": ")[2].startswith(OF_THE_MIXTURE)]
     if not has_begun:  # this key changes the order of a mixture's samples, and no paper's method
         changed = [key for key in changed if not key.endswith("data.mixing")]
     # The recipes' texts are not code, so the default of format does not affect them.

@@ -6,7 +6,7 @@ import pytest
 
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml
 from torchtitan_diloco.config.schema.titan import Count
-from torchtitan_diloco.config.stages import plan_of
+from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.outer.history.stages import Mixture
 from torchtitan_diloco.workflows.plan.shares import planned_mixtures
 
@@ -54,14 +54,13 @@ def test_the_plan_of_a_cooldown_begins_with_the_stage_that_its_run_has_reached(t
     ("old", "new", "error"),
     [
         ("code = 1,", "cod = 1,", 'stages[0].weights: "cod" names no source; the sources are "web", "code"'),
-        ("code = 1,", "", 'stages[0].weights: lacks "code"'),
         ("code = 1,", "code.x = 1,", "put a name that has a dot in quotes"),
         ("code = 1,", 'code = "1",', '"code" must be a number'),
         ("code = 1,", "code = -1,", "stages[0].weights: must be from 0 to 1e9"),
-        ("code = 0.5", "code = 0", "and not all 0"),
+        ("code = 0.5", "code = 0", "leaves no source with a weight"),
         ("code = 0.5", "code = 1, web = 1", "names a source twice"),
         ("{ code = 1, web = 3 }", "[3, 1]", "must be a table of numbers"),
-        ("weights = { code = 1, web = 3 }", "", "stages[0].weights: is missing"),
+        ("weights = { code = 1, web = 3 }", "", "begins a stage that changes nothing"),
         ('at_tokens = "8B"', "", "stages[0].at_tokens: is missing"),
         ("1e10", "8e9", "stages[1].at_tokens: (8,000,000,000) must be above"),
         ("1e10", '"11B"', "must be below training.tokens"),
@@ -73,11 +72,53 @@ def test_the_plan_of_a_cooldown_begins_with_the_stage_that_its_run_has_reached(t
             'not supported with semi_sync.method = "none"',
         ),
         ("[training]", "data.shared = false\n[training]", "set data.shared = true"),
+        ("lr_scale = 0.8", "batch_scale = 1.5", "stages[1].batch_scale: must be an integer"),
+        ("lr_scale = 0.8", "batch_scale = 0", "stages[1].batch_scale: must be from 1 to"),
         ("0.8", "0", "stages[1].lr_scale: must be greater than 0"),
     ],
 )
 def test_a_wrong_stage_is_refused_once(tmp_path: Path, old: str, new: str, error: str) -> None:
     with pytest.raises(ConfigError) as refusal:
         load_config(written(tmp_path, RUN.replace(old, new)))
+    (line,) = str(refusal.value).splitlines()
+    assert error in line
+
+
+def test_a_stage_lists_only_what_changes(tmp_path: Path) -> None:
+    text = RUN.replace("code = 1, web = 3", "code = 2").replace('weights = { "web', '# { "web')
+    first, second = plan_of(load_config(written(tmp_path, text)).config)
+    assert first["weights"] == second["weights"] == {"web": 1, "code": 2}
+    assert second["lr_scale"] == 0.8
+    config = load_config(written(tmp_path, text)).config
+    assert load_config(written(tmp_path, to_toml(config))).config.stages == config.stages
+
+
+@pytest.mark.parametrize("first", ["code = 1, web = 3", "code = 1"])
+def test_an_added_source_changes_no_earlier_stage(tmp_path: Path, first: str) -> None:
+    text = RUN.replace("code = 1, web = 3", first)
+    before = plan_of(load_config(written(tmp_path, text)).config)
+    # Without a name of its own, its path would rename the other "web".
+    text += '[[data.sources]]\npath = "ja/web"\nname = "ja"\nweight = 0\n'
+    text += "[[stages]]\nat_tokens = 1.05e10\nweights = { ja = 1 }"
+    *earlier, added = plan_of(load_config(written(tmp_path, text)).config)
+    assert earlier == before
+    assert added["weights"] == {"code": 0.5, "ja": 1}
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('data.sources = [{path = "a", name = "b"}, {path = "b"}]', "is already the name of data.sources[1]"),
+        (
+            'data.sources = [{path = "a", name = "x"}, {path = "b", name = "x"}]',
+            "the name of data.sources[0]",
+        ),
+        ('data = {max_epochs = 4, sources = [{path = "a"}]}', "set training.tokens"),
+        ("data.temperature = 0", "must be greater than 0"),
+    ],
+)
+def test_a_wrong_mixture_is_refused_once(tmp_path: Path, text: str, error: str) -> None:
+    with pytest.raises(ConfigError) as refusal:
+        load_config(written(tmp_path, text))
     (line,) = str(refusal.value).splitlines()
     assert error in line

@@ -8,7 +8,7 @@ import pytest
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import DataConfig, DataSource, RunConfig, ValidationConfig
-from torchtitan_diloco.config.stages import source_names
+from torchtitan_diloco.config.stages import names_of_paths
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
@@ -112,9 +112,9 @@ def test_every_source_has_an_equal_part_of_a_sample_if_it_can(limit: int, sizes:
 
 
 def test_sources_have_distinct_names() -> None:
-    assert source_names(["/site/web/", "code.bin"]) == ["web", "code"]
-    assert source_names(["/site/web/train", "/site/code/train"]) == ["web/train", "code/train"]
-    assert len(set(source_names(["a", "a.bin"]))) == 2
+    assert names_of_paths(["/site/web/", "code.bin"]) == ["web", "code"]
+    assert names_of_paths(["/site/web/train", "/site/code/train"]) == ["web/train", "code/train"]
+    assert len(set(names_of_paths(["a", "a.bin"]))) == 2
 
 
 @pytest.mark.parametrize(

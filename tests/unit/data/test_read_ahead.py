@@ -61,17 +61,17 @@ def leases() -> LeaseWalk:
     return walk
 
 
-def assert_same_batches(reader: ReadAhead, walk, plain, batches: int) -> None:
+def assert_same_batches(reader: ReadAhead, walk, plain, batches: int, per_step: int = PER_STEP) -> None:
     for _ in range(batches):
         sources, ids, _ = plain.next_batch(FIRST, COUNT)
-        np.testing.assert_array_equal(reader.next_batch(walk), read_mixed(corpora(), sources, ids))
+        np.testing.assert_array_equal(reader.next_batch(walk, per_step), read_mixed(corpora(), sources, ids))
         assert walk.positions() == plain.positions()
 
 
 @pytest.mark.parametrize("make_walk", [streams, leases])
 def test_the_training_thread_reads_only_the_first_step(make_walk):
     samples = corpora()
-    assert_same_batches(ReadAhead(samples, FIRST, COUNT, PER_STEP), make_walk(), make_walk(), 30 * PER_STEP)
+    assert_same_batches(ReadAhead(samples, FIRST, COUNT), make_walk(), make_walk(), 30 * PER_STEP)
     assert sum(each.waited_for for each in samples) == PER_STEP * COUNT
 
 
@@ -87,7 +87,7 @@ def test_the_training_thread_reads_only_the_first_step(make_walk):
 )
 def test_a_change_applies_to_the_next_batch_although_that_was_read_ahead(make_walk, change, before):
     samples, walk, plain = corpora(), make_walk(), make_walk()
-    reader = ReadAhead(samples, FIRST, COUNT, PER_STEP)
+    reader = ReadAhead(samples, FIRST, COUNT)
     assert_same_batches(reader, walk, plain, before)
     change(walk)
     change(plain)
@@ -105,9 +105,9 @@ def test_a_missing_file_matters_only_if_it_is_missing_when_its_samples_are_due(i
 
     corpus = Vanishing(0)
     walk, plain = (Walk(SOURCES[:1], ISLAND_BATCH) for _ in range(2))
-    reader = ReadAhead([corpus], FIRST, COUNT, per_step=1)
-    assert_same_batches(reader, walk, plain, 1)
+    reader = ReadAhead([corpus], FIRST, COUNT)
+    assert_same_batches(reader, walk, plain, 1, per_step=1)
     assert corpus.failed.wait(HANG_S)
     corpus.is_absent = not is_restored
     with nullcontext() if is_restored else pytest.raises(Absent, match="the file is missing"):
-        assert_same_batches(reader, walk, plain, 2)
+        assert_same_batches(reader, walk, plain, 2, per_step=1)

@@ -42,7 +42,12 @@ def load(text, *flags, **arguments):
 def loader_of(config):
     tokenizer = SimpleNamespace(tokenizer_path=str(assets.resolve(TOKENIZER)))
     return CorpusDataLoader(
-        CorpusDataLoader.Config(sources=config.data.sources),
+        CorpusDataLoader.Config(
+            sources=config.data.sources,
+            temperature=config.data.temperature,
+            max_epochs=config.data.max_epochs,
+            budget=config.training.tokens or 0,
+        ),
         dp_world_size=1,
         dp_rank=0,
         tokenizer=tokenizer,
@@ -135,3 +140,34 @@ def test_a_site_of_a_run_that_began_with_only_some_weights_goes_on():
 def test_a_run_of_an_earlier_release_keeps_equal_weights(edition):
     stored = RunDefaults(defaults_of({"job": {"edition": edition}}, {}), DefaultsSource.RUN)
     assert known_weights(load(PLAIN, defaults=stored)) == [1, 1]
+
+
+ALL = 'data.sources = [{ path = "large" }, { path = "medium" }, { path = "small" }]\n'
+
+
+def test_a_temperature_samples_by_a_root_of_the_tokens():
+    config = load(f"{ALL}data.temperature = 2")
+    roots = [30, 300**0.5, 10]
+    expected = [3 * root / sum(roots) for root in roots]
+    assert list(loader_of(config).mixture().values()) == known_weights(config) == pytest.approx(expected)
+
+
+def test_a_cap_with_a_high_temperature_is_unimax(capsys):
+    budget = ("--training.tokens", str(2000 * SEQ_LEN))
+    config = load(f"{ALL}data.temperature = 1e9\ndata.max_epochs = 2", *budget)
+    small, medium = (0.99 * 2 * size - 4 for size in (100, 300))
+    expected = [3 * samples / 2000 for samples in (2000 - small - medium, medium, small)]
+    assert list(loader_of(config).mixture().values()) == known_weights(config) == pytest.approx(expected)
+    assert dispatch(["validate", "run.toml", *budget]) == 0
+    shown = "".join(capsys.readouterr())
+    assert "Source small: 9.7% of all tokens, 1.94 epochs" in shown
+    assert "cannot fill" not in shown
+    dispatch(["validate", "run.toml", "--training.tokens", str(3000 * SEQ_LEN)])
+    assert "cannot fill training.tokens in 2 epochs" in " ".join("".join(capsys.readouterr()).split())
+
+
+def test_a_temperature_without_effect_is_reported():
+    load(
+        'data.sources = [{ path = "large", weight = 1 }, { path = "small", weight = 2 }]\ndata.temperature = 2'
+    )
+    assert any("data.temperature: has no effect" in note for note in load_config("run.toml").notes)

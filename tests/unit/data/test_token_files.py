@@ -14,7 +14,7 @@ from tests.helpers.documents import EOS, numbered_documents
 from tests.helpers.token_files import SUFFIXES, documents_of, write_folder, write_tokens
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.config.stages import source_names
+from torchtitan_diloco.config.stages import names_of_paths
 from torchtitan_diloco.config.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data import stamp
 from torchtitan_diloco.data.manifest import sha256_file
@@ -289,7 +289,7 @@ def test_the_tokenizer_is_loaded_once_until_it_changes(tmp_path, make_tokenizer,
 
 
 def test_a_pattern_is_named_after_its_folder():
-    assert source_names(["/a/web/**/*.ds", "/a/code/*", "b/maths.npy"]) == ["web", "code", "maths"]
+    assert names_of_paths(["/a/web/**/*.ds", "/a/code/*", "b/maths.npy"]) == ["web", "code", "maths"]
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Stages: when they begin, and how they combine with `amend`, lost histories and branches."""
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,7 +21,7 @@ from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.completion import stage_lines
 from torchtitan_diloco.observe.views.status import run_status
-from torchtitan_diloco.outer.history.amendments import LR_SCALE, STAGES, WEIGHTS, Amendment
+from torchtitan_diloco.outer.history.amendments import LR_SCALE, STAGES, TOKENS, WEIGHTS, Amendment
 from torchtitan_diloco.outer.history.in_effect import repairs, requests_of
 from torchtitan_diloco.outer.history.stages import Plan, stage_id
 from torchtitan_diloco.store.amendment_requests import ask, ask_again
@@ -34,7 +35,10 @@ PLAN: Plan = [
 class Island:
     """A lone island whose file reads only "a". A step has one sample and 10 tokens, and a sync interval 10 steps."""
 
-    def __init__(self, folder: Path, plan: Plan, names: Sequence[str] = "ab", inherited: int = 0) -> None:
+    def __init__(
+        self, folder: Path, plan: Plan, names: Sequence[str] = "ab", inherited: int = 0, cap: float = math.inf
+    ) -> None:
+        """``cap`` has the most tokens of the source "b"."""
         self.folder = folder / "island-0"
         self.feed = Feed([source(name, 1000, 4, float(name == "a")) for name in names], batch=1, island=0)
         self.names = {each.name: name for each, name in zip(self.feed.sources, names, strict=True)}
@@ -49,7 +53,17 @@ class Island:
             steps=200,
             tokens=2000,
             stages=plan,
-            sources=[ListedSource(path=own, stage_name=own, name=name) for name, own in self.names.items()],
+            sources=[
+                ListedSource(
+                    path=own,
+                    stage_name=own,
+                    name=name,
+                    weight=float(own == "a"),
+                    most_tokens=cap if own == "b" else math.inf,
+                )
+                for name, own in self.names.items()
+            ],
+            settings={"data.shared": True, "data.max_epochs": 1} if cap < math.inf else {},
         )
         if inherited:
             self.method.inherited_tokens = inherited
@@ -192,3 +206,30 @@ def test_an_island_that_lacks_a_source_requests_it_by_name_and_the_others_transl
     island.method.loop.live_config.restore(agreed)
     a, b = island.names
     assert island.method.loop.live_config.weights(7) == {a: 1.0, b: 3.0}
+
+
+def test_a_stage_changes_only_what_it_lists_also_after_amend(tmp_path: Path) -> None:
+    plan: Plan = [
+        {"at_tokens": 400, "weights": {"a": 1.0}, "listed": {}, "batch_scale": 2},
+        {"at_tokens": 900, "weights": {"a": 1.0, "c": 1.0}, "listed": {"c": 1.0}},
+    ]
+    island = Island(tmp_path, plan, "abc")
+    ask(island.folder, "1", {WEIGHTS: [0, 1, 0]})
+    island.read(30)
+    assert island.method.batch_scale() == 1
+    assert island.read(90) == {"b": 60}
+    assert island.method.batch_scale() == 2
+    island.read(120)
+    assert island.read(160) == {"b": pytest.approx(20, abs=1), "c": pytest.approx(20, abs=1)}
+    assert island.events("stages")[-1]["stages"][1]["weights"] == {"b": 1, "c": 1}
+
+
+@pytest.mark.parametrize("amendment", [{}, {WEIGHTS: [1, 9]}, {TOKENS: 4000}])
+def test_a_cap_holds_through_a_stage_and_an_amendment(tmp_path: Path, amendment: dict[str, Any]) -> None:
+    island = Island(tmp_path, [{"at_tokens": 200, "weights": {}, "listed": {"b": 1.0}}], cap=600)
+    seen = Counter(island.read(80))
+    if amendment:
+        ask(island.folder, "1", amendment)
+    seen.update(island.read(amendment.get(TOKENS, 2000) // 10))
+    assert 54 <= seen["b"] <= 62  # `most_tokens` leaves room for the last two
+    assert len(island.method.loop.live_config.agreed) < 9

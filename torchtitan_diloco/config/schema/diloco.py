@@ -34,6 +34,7 @@ from torchtitan_diloco.config.schema.ranges import (
     SHELL_LINES,
     SLURM_TIME,
     SOURCE_WEIGHT,
+    STAGE_BATCH_SCALE,
     STAGE_WEIGHTS,
     TOKEN_COUNT,
     URLS,
@@ -71,6 +72,8 @@ class DataSource:
     """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or Megatron, datatrove or OLMo token files: one file,
     a folder or a glob pattern (docs/guides/data.md#use-tokenized-files). With `prepare_from`, an ending such as
     ".auto-00000000" follows the tokenizer, `training.seq_len` and this table, so that a change gets its own corpus."""
+    name: Annotated[str, ONE_LINE] = ""
+    """The source's name in [[stages]], in `status` and in the curves; "" = the last part of `path`."""
     weight: Annotated[Literal["tokens"] | float, SOURCE_WEIGHT, KEPT] = 1.0
     """Share of the samples, relative to the other sources; 0 disables the source. If no source has a weight above 0, the
     default is "tokens": the source's size, divided by the mean size of such sources. Otherwise a new run needs the key
@@ -121,6 +124,12 @@ class DataConfig:
     mixing: Annotated[Literal["by_step", "by_lease"], RunWide(OF_THE_RUN)] = "by_step"
     """What chooses each sample's source with elastic data. "by_step" gives every source its share. "by_lease" is the order
     of the runs that began with release 1.0.0 or earlier, and starves or overreads sources with small weights."""
+    temperature: Annotated[float | None, POSITIVE, Agreed("islands train on one mixture")] = None
+    """Sources without a number as their weight are sampled in proportion to tokens^(1/temperature), so a higher value
+    favors the small ones (docs/guides/data.md#mix-many-languages); absent = in proportion to their tokens."""
+    max_epochs: Annotated[float | None, POSITIVE, Agreed("islands train on one mixture")] = None
+    """The most passes over each source within `training.tokens`. The other sources share the rest in proportion to their
+    weights; absent = no limit."""
     shared: Annotated[bool, RunWide(OF_THE_RUN)] = True
     """Whether all islands must hold the same corpora, which is checked when they join; false = each may have its own.
 
@@ -163,12 +172,14 @@ class StageTable:
 
     at_tokens: Annotated[Count, TOKEN_COUNT]
     """The merged tokens at which the stage begins, such as "8T"."""
-    weights: Annotated[dict[str, float], STAGE_WEIGHTS]
-    """Every source's weight, by the last part of its path, such as `{ web = 3, code = 1 }`."""
+    weights: Annotated[dict[str, float] | None, STAGE_WEIGHTS] = None
+    """The weights that change, by the sources' names, such as `{ web = 3, code = 1 }`. The other sources keep theirs."""
     lr_scale: Annotated[float | None, INNER_LR_SCALE] = None
     """Factor on the configured inner learning rate; absent = unchanged."""
     sync_every: Annotated[int | None, AT_LEAST_1] = None
     """The new `semi_sync.sync_every`; absent = unchanged."""
+    batch_scale: Annotated[int | None, STAGE_BATCH_SCALE] = None
+    """Whole factor on each island's configured batch, by gradient accumulation; absent = unchanged."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -13,7 +13,14 @@ from urllib.parse import urlsplit
 from torchtitan_diloco.config.schema.titan_names import PIPELINE_SCHEDULES, is_schedule
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.outer import registry
-from torchtitan_diloco.outer.history.amendments import AMENDABLE, LARGEST_LR_SCALE, LR_SCALE, WEIGHTS
+from torchtitan_diloco.outer.history.amendments import (
+    AMENDABLE,
+    BATCH_SCALE,
+    LARGEST_BATCH_SCALE,
+    LARGEST_LR_SCALE,
+    LR_SCALE,
+    WEIGHTS,
+)
 from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.util import units
 from torchtitan_diloco.util.units import epoch_seconds
@@ -153,7 +160,8 @@ FUNCTION_NAMES = Range(
 TOKEN_COUNT = Range(lambda v: 1 <= v <= 10**15, "from 1 to 1e15")
 PIPELINE_SCHEDULE = Range(is_schedule, f"one of {', '.join(PIPELINE_SCHEDULES)}", PIPELINE_SCHEDULES)
 SOURCE_WEIGHT = Range(lambda v: isinstance(v, str) or v >= 0, "at least 0")
-STAGE_WEIGHTS = Range(lambda v: AMENDABLE[WEIGHTS](v) and any(v.values()), "from 0 to 1e9, and not all 0")
+STAGE_WEIGHTS = Range(AMENDABLE[WEIGHTS], "from 0 to 1e9")
+STAGE_BATCH_SCALE = Range(AMENDABLE[BATCH_SCALE], f"from 1 to {LARGEST_BATCH_SCALE}")
 INNER_LR_SCALE = Range(AMENDABLE[LR_SCALE], f"greater than 0 and at most {LARGEST_LR_SCALE}")
 GATEWAYS = Range(lambda v: isinstance(v, str) or v >= 1, "at least 1")
 ONE_INTERFACE = Range(

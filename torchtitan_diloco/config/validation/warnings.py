@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.resolved import written_keys
 from torchtitan_diloco.config.schema.catalog import base_values, flavor_shape
-from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS, SemiSyncConfig
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
 from torchtitan_diloco.config.schema.titan_names import is_dataset, is_user_base
@@ -80,6 +80,7 @@ def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding
     return [
         *_training_notes(config, origins),
         *_loader_notes(config, written),
+        *_mixture_notes(config),
         *_base_notes(config),
         *_unused_outer_notes(config, origins),
         *_graph_notes(config),
@@ -118,6 +119,18 @@ def _training_notes(config: RunConfig, origins: Mapping[str, str]) -> Iterator[F
             f"lr_scheduler.warmup_steps ({config.lr_scheduler.warmup_steps}) covers all {total} steps: TorchTitan "
             f"shortens the warm-up to {total} and the learning rate never decays",
             "lower it",
+        )
+
+
+def _mixture_notes(config: RunConfig) -> Iterator[Finding]:
+    lists = [config.data.sources, *(table.settings.get("data.sources", []) for table in config.islands)]
+    follows_sizes = any(source.weight == BY_TOKENS for sources in lists for source in sources)
+    if config.data.max_epochs is not None and not any(lists):
+        yield _useless("data.max_epochs", "TorchTitan's loader or your own")
+    if config.data.temperature is not None and not follows_sizes:
+        yield Finding(
+            "data.temperature: has no effect, because no source's weight follows its size",
+            f'remove it, or give those sources weight = "{BY_TOKENS}"',
         )
 
 

@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.data.auditing.history import (
     Entry,
@@ -442,7 +443,8 @@ def _mixtures(chain: Sequence[Entry], sources: Mapping[str, Mapping[str, Any]]) 
     commits = [entry for entry in chain if entry["kind"] == "commit"]
     if not any("mixture" in entry for entry in commits):
         return []
-    names = dict(zip(sources, stage_names([about["path"] for about in sources.values()]), strict=True))
+    tables = [DataSource(path=about["path"], name=about.get("name", "")) for about in sources.values()]
+    names = dict(zip(sources, stage_names(tables), strict=True))
     found = []
     for amendment, group in itertools.groupby(commits, lambda entry: entry.get("mixture", "")):
         entries = list(group)

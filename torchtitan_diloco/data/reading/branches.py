@@ -14,7 +14,6 @@ from typing import Any
 from torchtitan_diloco.config.branches import SWITCH, BranchSettings, inheritance
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import split
@@ -26,7 +25,7 @@ from torchtitan_diloco.data.reading.samples import (
     saved_settings,
     spare_sources,
 )
-from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, plan_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, shard_size
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
@@ -252,7 +251,11 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
                     retired,
                 )
                 samples = split(whole, config.data.held_out, placement)[0]
-                entry = source_entry(source.path, len(samples)) | {"weight": weight, "setting": source.weight}
+                entry = source_entry(source.path, len(samples)) | {
+                    "weight": weight,
+                    "setting": source.weight,
+                    "name": source.name,
+                }
                 sources[samples.digest[:NAME_LENGTH]] = entry
     return sources
 

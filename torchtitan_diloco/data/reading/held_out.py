@@ -25,6 +25,7 @@ from torchtitan_diloco.data.reading.samples import (
     reopen,
     require_embeddings,
 )
+from torchtitan_diloco.data.reading.source_weights import held_out_count
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, permute
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.megatron import is_megatron
@@ -90,10 +91,6 @@ class SampleSubset:
         return self._whole.read(self._ids[ids])
 
 
-def held_out_count(size: int, share: float) -> int:
-    return max(1, round(share * size)) if share else 0
-
-
 def split(samples: Samples, share: float, placement: Placement = "end") -> tuple[Samples, Samples]:
     """Return the training part and the held-out part, which has at least one sequence unless ``share`` is 0.
 
@@ -148,6 +145,8 @@ class HeldOutSet:
     placement: Placement = "end"
     known: dict[str, Any] = field(default_factory=dict)
     """See `reopen`."""
+    temperature: float | None = None
+    """``data.temperature``, on which the weights of the ``sources`` depend."""
 
     @classmethod
     def of(cls, config: RunConfig) -> "HeldOutSet | None":
@@ -163,6 +162,7 @@ class HeldOutSet:
                 share=config.data.held_out,
                 sequences=config.validation.sequences,
                 placement=held_out_placement(config),
+                temperature=config.data.temperature,
             )
         return None
 
@@ -194,13 +194,13 @@ class HeldOutSet:
         least one. The sample ignores the weights, so that it stays the same when they are amended. For the same reason,
         an optional source gets a share on top of the limit.
         """
-        paths = [self.corpus] if self.corpus else [source.path for source in self.sources]
-        named = list(zip(source_names(paths), parts, strict=True))
+        tables = [DataSource(path=self.corpus)] if self.corpus else self.sources
+        named = list(zip(source_names(tables), parts, strict=True))
         limit = limit or self.sequences
         if not limit or limit >= sum(map(len, parts)):
             return {name: part for name, part in named if len(part)}
         required = [
-            pair for pair, path in zip(named, paths, strict=True) if not is_optional(self.known, path)
+            pair for pair, table in zip(named, tables, strict=True) if not is_optional(self.known, table.path)
         ]
         counts = {name: min(len(part), max(1, limit // max(1, len(required)))) for name, part in named}
         # A small source leaves the rest of its share to the larger ones. Islands may list sources in different orders.

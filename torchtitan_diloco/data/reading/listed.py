@@ -1,5 +1,6 @@
 """Compare the sources in an island's file with those to which its run gives weight."""
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -18,6 +19,8 @@ class ListedSource:
         stage_name: Its name in the weights of stages.
         name, sequences: See `AddedSource`. They are "" and 0 if the site has never had the files.
         is_optional: See ``samples.spare_sources``.
+        weight: Its weight in the file, as a number and before any cap.
+        most_tokens: Its cap under ``data.max_epochs``.
     """
 
     path: str
@@ -26,6 +29,8 @@ class ListedSource:
     sequences: int = 0
     has_files: bool = True
     is_optional: bool = False
+    weight: float = 0.0
+    most_tokens: float = math.inf
 
 
 def names_in_run(listed: Sequence[ListedSource], amendments: Iterable[Amendment]) -> dict[str, str]:

@@ -95,10 +95,11 @@ class Source:
         """Return the source of an island that stores these parts of it."""
         return replace(self, parts=parts, present=tuple(shard for part in parts for shard in part.sizes()))
 
-    def describe(self, path: str) -> dict[str, Any]:
+    def describe(self, path: str, name: str = "") -> dict[str, Any]:
         """Return the source's entry in a ledger."""
         parts = {"parts": self.parts} if self.parts else {}
-        return {"path": path, "samples": self.samples, "shards": self.shards, **parts}
+        named = {"name": name} if name else {}
+        return {"path": path, "samples": self.samples, "shards": self.shards, **parts, **named}
 
     def size(self, shard: int) -> int:
         """Samples of a shard in an epoch."""

@@ -227,15 +227,14 @@ class ReadAhead:
     meets any error itself.
     """
 
-    def __init__(self, samples: Sequence[Samples], first: int, count: int, per_step: int) -> None:
+    def __init__(self, samples: Sequence[Samples], first: int, count: int) -> None:
         self._samples = samples
         self._place = first, count
-        self._per_step = per_step
-        self._taken = 0  # batches
+        self._taken = 0  # batches of the current step
         self._forecast: Future[Rows] | None = None
 
-    def next_batch(self, walk: Walk | LeaseWalk) -> Sequences:
-        """Advance ``walk`` by one batch, and return this rank's sequences of it."""
+    def next_batch(self, walk: Walk | LeaseWalk, per_step: int) -> Sequences:
+        """Advance ``walk`` by one batch, and return this rank's sequences of it. A step has ``per_step`` batches."""
         sources, ids, _ = walk.next_batch(*self._place)
         ready = self._ready()
         keys = list(zip(sources.tolist(), ids.tolist(), strict=True))
@@ -244,8 +243,9 @@ class ReadAhead:
         else:
             batch = read_mixed(self._samples, sources, ids)
         self._taken += 1
-        if self._taken % self._per_step == 0:
-            self._forecast = in_background(self._read_step, walk.fork(), name="read-ahead")
+        if self._taken >= per_step:
+            self._taken = 0
+            self._forecast = in_background(self._read_step, walk.fork(), per_step, name="read-ahead")
         return batch
 
     def _ready(self) -> Rows:
@@ -254,8 +254,8 @@ class ReadAhead:
             return {}
         return self._forecast.result()
 
-    def _read_step(self, walk: Walk | LeaseWalk) -> Rows:
-        batches = [walk.next_batch(*self._place) for _ in range(self._per_step)]
+    def _read_step(self, walk: Walk | LeaseWalk, per_step: int) -> Rows:
+        batches = [walk.next_batch(*self._place) for _ in range(per_step)]
         sources, ids, _ = map(np.concatenate, zip(*batches, strict=True))
         sequences = read_mixed(self._samples, sources, ids)  # in one call, which requests all tokens at once
         keys = zip(sources.tolist(), ids.tolist(), strict=True)

@@ -6,8 +6,9 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.hub_files import HubFiles
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import plan_of, stage_names
+from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.data.preparing.sources import is_dataset_name, named_files
+from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.data.site.indexing import local_choice
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import latest_event, read_state
@@ -43,4 +44,6 @@ def due_paths(config: RunConfig) -> set[str]:
     merged = int(budget["merged"]) if budget else 0
     begun = [stage for stage in plan_of(config) if stage["at_tokens"] <= merged]
     weights = begun[-1]["weights"] if begun else {}
-    return {path for path, name in zip(paths, stage_names(paths), strict=True) if weights.get(name)}
+    return {
+        path for path, name in zip(paths, stage_names(config.data.sources), strict=True) if weights.get(name)
+    }

@@ -195,6 +195,7 @@ class Stage(Struct, frozen=True, omit_defaults=True):
         at_tokens: The merged tokens at which it is due. Its settings apply about one sync interval later.
         weights: Those above 0, by the sources' names.
         step: The island's last step before it; None until it has begun.
+        listed: See ``outer.history.stages.PlannedStage``.
     """
 
     number: int
@@ -203,6 +204,8 @@ class Stage(Struct, frozen=True, omit_defaults=True):
     lr_scale: float | None = None
     sync_every: int | None = None
     step: int | None = None
+    batch_scale: int | None = None
+    listed: dict[str, float] | None = None
 
 
 class Summary(Struct):

@@ -3,7 +3,7 @@
 An island puts a request from ``torchtitan-diloco amend`` in its headers, or the hub adds it to a slot. The next committed
 slot adopts it, and it takes effect at that fragment's next slot, when every island has applied the adopting slot.
 Amendments are therefore part of the outer state, which determines the slot clock, the outer optimizer, the data mixture
-and the scale of the inner learning rate.
+and the scales of the inner learning rate and of the batch.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -25,9 +25,17 @@ TOKENS = "training.tokens"
 LR_SCALE = "optimizer.lr_scale"
 """A factor on each island's configured inner learning rate. It replaces any earlier factor."""
 LARGEST_LR_SCALE = 10
+BATCH_SCALE = "training.batch_scale"
+"""A whole factor on each island's configured gradient accumulation steps. It replaces any earlier factor."""
+LARGEST_BATCH_SCALE = 1024
 STAGES = "stages"
 """The plan of the stages. See ``outer.history.stages``."""
-STAGE_SETTINGS = {"weights": WEIGHTS, "lr_scale": LR_SCALE, "sync_every": SYNC_EVERY}
+STAGE_SETTINGS = {
+    "weights": WEIGHTS,
+    "lr_scale": LR_SCALE,
+    "sync_every": SYNC_EVERY,
+    "batch_scale": BATCH_SCALE,
+}
 """Key of a stage -> the setting that it amends."""
 FILE_PLAN = "file-plan"
 """The id of the amendment with which a run takes its stages from an island's file."""
@@ -35,6 +43,11 @@ SOURCES = "data.sources.added"
 """Sources that some sites may lack. See ``outer.history.sources``."""
 FOUND_SOURCE = "source-"
 """Begins the id of the amendment with which an island identifies such a source."""
+COMPUTED_WEIGHTS = "0-computed-weights"
+"""Begins the id of an amendment with the weights that follow from ``data.temperature`` and ``data.max_epochs``. Within a
+slot it sorts first, so that any other change of the weights takes precedence."""
+WEIGHTS_SINCE = "data.sources.weights_since"
+"""Not a setting: [0, the merged tokens at which its weights were requested], in a run with ``data.max_epochs``."""
 LAST_STEP = "last_step"
 """Not a setting: [the token budget that is spent, the run progress at which the run ends]. See ``outer.budget``."""
 
@@ -53,7 +66,9 @@ def _is_count(value: Any) -> bool:
 def _is_stage(value: Any) -> bool:
     if not (isinstance(value, dict) and _is_count(value.get("at_tokens")) and value["at_tokens"]):
         return False
-    names = value.keys() - {"at_tokens"}
+    if not AMENDABLE[WEIGHTS](value.get("listed", {})):
+        return False
+    names = value.keys() - {"at_tokens", "listed"}
     is_valid = all(name in STAGE_SETTINGS and AMENDABLE[STAGE_SETTINGS[name]](value[name]) for name in names)
     return is_valid and any(value.get("weights", {}).values())
 
@@ -79,6 +94,7 @@ AMENDABLE: dict[str, Callable[[Any], bool]] = {
     WEIGHTS: lambda value: isinstance(value, dict) and all(_is_number(w, 0, 1e9) for w in value.values()),
     TOKENS: _is_count,
     LR_SCALE: lambda value: _is_number(value, 0, LARGEST_LR_SCALE) and value > 0,
+    BATCH_SCALE: lambda value: type(value) is int and 1 <= value <= LARGEST_BATCH_SCALE,
     STAGES: _is_plan,
     SOURCES: lambda value: isinstance(value, dict) and all(map(_is_source, value.values())),
 }
@@ -90,7 +106,7 @@ def check(changes: Any) -> Changes:
     if not isinstance(changes, dict) or not changes:
         raise ValueError(f"{changes!r} changes nothing")
     for key, pair in changes.items():
-        is_valid = _is_count if key == LAST_STEP else AMENDABLE.get(key)
+        is_valid = _is_count if key in (LAST_STEP, WEIGHTS_SINCE) else AMENDABLE.get(key)
         if is_valid is None or type(pair) is not list or len(pair) != 2 or not all(map(is_valid, pair)):
             raise ValueError(f"{key} cannot be changed to {pair!r}")
     before, after = changes.get(MOMENTUM, (1, 1))
@@ -152,6 +168,7 @@ def amended(amendments: Iterable[Amendment]) -> set[str]:
         STAGES,
         SOURCES,
         LAST_STEP,
+        WEIGHTS_SINCE,
     }
 
 

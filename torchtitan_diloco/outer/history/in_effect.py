@@ -13,6 +13,7 @@ from typing import Any
 from torchtitan_diloco.outer.budget import AgreedBudget, Budget, Budgets, budgets_of, is_automatic, overruled
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
+    BATCH_SCALE,
     LR_SCALE,
     SOURCES,
     STAGES,
@@ -36,7 +37,7 @@ from torchtitan_diloco.outer.history.stages import (
 )
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
-NOT_CONFIGURED: dict[str, Any] = {WEIGHTS: {}, LR_SCALE: 1.0}
+NOT_CONFIGURED: dict[str, Any] = {WEIGHTS: {}, LR_SCALE: 1.0, BATCH_SCALE: 1}
 """The values before any amendment of the settings that have no key in the run's configuration."""
 INHERITED = "inherited-"
 """Begins the id of an amendment that a branch has from its run."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 
 from torchtitan_diloco.outer.history.amendments import (
+    COMPUTED_WEIGHTS,
     FOUND_SOURCE,
     SOURCES,
     WEIGHTS,
@@ -68,5 +69,6 @@ def source_requests(amendments: Iterable[Amendment], found: Added) -> dict[str, 
 def exemptions(amendments: Sequence[Amendment]) -> set[str]:
     """Return what islands do not compare: the ``amended`` settings, and the names of the sources in amended weights."""
     names = run_names(amendments)
-    weighed = (by_run_name(_new_value(amendment, WEIGHTS), names) for amendment in amendments)
+    chosen = (each for each in amendments if not each.id.startswith(COMPUTED_WEIGHTS))
+    weighed = (by_run_name(_new_value(amendment, WEIGHTS), names) for amendment in chosen)
     return amended(amendments).union(*weighed)

@@ -23,18 +23,34 @@ from torchtitan_diloco.outer.history.amendments import (
 
 _STAGE_ID = re.compile(r"stage-([0-9]{16})-")
 """A stage's id sorts after the requests of ``amend`` within a slot."""
+NAMED_SOURCES = 8
+"""The most sources that the description of a mixture names."""
+OTHER_KEYS = tuple(name for name in STAGE_SETTINGS if name != "weights")
 
 
 class PlannedStage(TypedDict):
-    """One stage of a plan. ``weights`` has those above 0, by the sources' names in the file."""
+    """One stage of a plan.
+
+    Attributes:
+        weights: Those above 0, by the sources' names in the file.
+        listed: The weights in the stage's table, if it leaves any source as it is, or if caps apply. ``weights`` is then
+            a forecast, because the stage changes whatever weights the run has when it begins.
+    """
 
     at_tokens: int
     weights: dict[str, float]
     lr_scale: NotRequired[float]
     sync_every: NotRequired[int]
+    batch_scale: NotRequired[int]
+    listed: NotRequired[dict[str, float]]
 
 
 Plan = list[PlannedStage]
+
+
+def as_written(plan: Plan) -> Plan:
+    """Return the stages without forecasts, which depend on the budget and on the machine. Plans are compared in this form."""
+    return [stage | {"weights": {}} if "listed" in stage else stage for stage in plan]
 
 
 def plan_in_effect(amendments: Iterable[Amendment], configured: Plan) -> Plan:
@@ -56,7 +72,7 @@ def plan_request(amendments: Iterable[Amendment], configured: Plan) -> dict[str,
 
 def require_kept(begun: PlannedStage, index: int, plan: Plan) -> None:
     """Raise ValueError unless a new plan has a stage that has ``begun`` at the same ``index``."""
-    if plan[index : index + 1] != [begun]:
+    if as_written(plan[index : index + 1]) != as_written([begun]):
         raise ValueError(
             f"{STAGES}[{index}]: the stage {describe_stage(begun)} has begun, so it and the stages before it must stay "
             "as they are; add a later stage, or use `amend --weights`"
@@ -65,7 +81,7 @@ def require_kept(begun: PlannedStage, index: int, plan: Plan) -> None:
 
 def stage_id(stage: PlannedStage) -> str:
     """Return the id of a stage's amendment. A stage that a new plan changes just as it begins gets another."""
-    content = hashlib.sha256(json.dumps(stage, sort_keys=True).encode()).hexdigest()[:8]
+    content = hashlib.sha256(json.dumps(as_written([stage])[0], sort_keys=True).encode()).hexdigest()[:8]
     return f"stage-{stage['at_tokens']:016d}-{content}"
 
 
@@ -106,6 +122,8 @@ def stage_request(stage: PlannedStage, sources: Mapping[str, str]) -> dict[str, 
     given: Mapping[str, Any] = stage
     request = {setting: given[name] for name, setting in STAGE_SETTINGS.items() if name in given}
     request[WEIGHTS] = dict.fromkeys(sources.values(), 0.0) | by_run_name(stage["weights"], sources)
+    if stage.get("listed") == {} and len(request) > 1:  # it changes only other settings
+        del request[WEIGHTS]
     return request
 
 
@@ -121,6 +139,7 @@ class Mixture:
     begin: int
     end: int
     shares: dict[str, float]
+    batch_scale: int = 1
 
 
 def mixtures(plan: Plan, weights: Mapping[str, float], begin: int, end: int) -> list[Mixture]:
@@ -130,7 +149,11 @@ def mixtures(plan: Plan, weights: Mapping[str, float], begin: int, end: int) -> 
     found = []
     for (first, last), given in zip(bounds, [weights, *(stage["weights"] for stage in ahead)], strict=True):
         total = sum(given.values()) or 1.0
-        found.append(Mixture(first, last, {name: weight / total for name, weight in given.items()}))
+        shares = {name: weight / total for name, weight in given.items()}
+        scales = [
+            each["batch_scale"] for each in plan if "batch_scale" in each and each["at_tokens"] <= first
+        ]
+        found.append(Mixture(first, last, shares, scales[-1] if scales else 1))
     return found
 
 
@@ -143,14 +166,22 @@ def mean_share(parts: Sequence[Mixture], source: str) -> float:
 
 
 def describe_weights(weights: Mapping[str, float]) -> str:
-    """Format weights as shares, such as "web 75%, code 25%"."""
+    """Format weights as shares, such as "web 75%, code 25%". Of many sources, it names the largest."""
     total = sum(weights.values()) or 1.0
-    return ", ".join(f"{name} {100 * weight / total:.3g}%" for name, weight in weights.items())
+    shares = list(weights.items())
+    if len(shares) > NAMED_SOURCES:
+        shares.sort(key=lambda pair: -pair[1])
+        rest = shares[NAMED_SOURCES - 1 :]
+        shares[NAMED_SOURCES - 1 :] = [(f"{len(rest)} other sources", sum(weight for _, weight in rest))]
+    return ", ".join(f"{name} {100 * weight / total:.3g}%" for name, weight in shares)
 
 
 def describe_stage(stage: PlannedStage) -> str:
-    others = [f"{name} = {value}" for name, value in stage.items() if name in ("lr_scale", "sync_every")]
-    return f"at {stage['at_tokens']:,} tokens ({', '.join([describe_weights(stage['weights']), *others])})"
+    others = [f"{name} = {value}" for name, value in stage.items() if name in OTHER_KEYS]
+    weights = [describe_weights(stage["weights"])]
+    if "listed" in stage:
+        weights = [f"{name} = {weight:g}" for name, weight in stage["listed"].items()]
+    return f"at {stage['at_tokens']:,} tokens ({', '.join([*weights, *others])})"
 
 
 def describe_plan(plan: Plan) -> str:

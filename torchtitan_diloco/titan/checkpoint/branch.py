@@ -123,10 +123,16 @@ def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
                 **order.sources[source.name],
                 "weight": source.weight,
                 "setting": table.weight,
+                "name": table.name,
             }
     for listed in setup.sources:
         if not listed.name:
-            sources[listed.stage_name] = {"path": listed.path, "weight": 0.0, "setting": 0.0}
+            sources[listed.stage_name] = {
+                "path": listed.path,
+                "weight": 0.0,
+                "setting": 0.0,
+                "name": listed.stage_name,
+            }
     is_shared = bool(setup.settings.get("data.shared"))
     return BranchSettings(setup.config, _own_lr(checkpoints), sources, setup.stages, is_shared)
 

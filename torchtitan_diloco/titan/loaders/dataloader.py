@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,6 +27,7 @@ from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_st
 from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
+from torchtitan_diloco.outer.history.mixing import Caps, most_tokens
 from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.loaders.partition import Batch, pad_rows
 
@@ -57,6 +59,15 @@ class CorpusDataLoader(BaseDataLoader):
 
         mixes_by_lease: Annotated[bool, tyro.conf.Suppress] = False
         """See ``data.mixing``."""
+
+        temperature: Annotated[float | None, tyro.conf.Suppress] = None
+        """See ``data.temperature``."""
+
+        max_epochs: Annotated[float | None, tyro.conf.Suppress] = None
+        """The most passes over each source within ``budget`` tokens."""
+
+        budget: Annotated[int, tyro.conf.Suppress] = 0
+        """See ``training.tokens``."""
 
         held_out: Annotated[float, tyro.conf.Suppress] = 0.0
         """Share of each source that is never read."""
@@ -125,7 +136,13 @@ class CorpusDataLoader(BaseDataLoader):
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
-        weights = weights_of(self.tables, [self._sizes[table.path] for table in self.tables])
+        uncapped = weights_of(self.tables, list(self._sizes.values()), config.temperature)
+        self._uncapped = dict(zip(self._sizes, uncapped, strict=True))
+        self._most_tokens = {
+            table.path: most_tokens(len(samples), seq_len, config.max_epochs)
+            for table, samples in zip(self.tables, self.samples, strict=True)
+        }
+        weights = Caps(self._most_tokens, config.budget).apply(self._uncapped).values()
         weighted = zip(self.tables, self.samples, weights, strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(self.tables, self.sources)
@@ -138,7 +155,7 @@ class CorpusDataLoader(BaseDataLoader):
         )
         """With elastic data, the method assigns and saves these, and the streams of ``walk`` are not read."""
         self.batches_per_step = 8
-        """The batches of an inner step, which are read ahead together. The trainer sets it before the first batch."""
+        """The batches of an inner step, which are read ahead together. The trainer sets it between steps."""
         self.placed = False
         """Whether the position was restored from a saved state."""
         self.on_mixture: Callable[[dict[str, float]], None] = lambda weights: None
@@ -186,15 +203,20 @@ class CorpusDataLoader(BaseDataLoader):
                 sequences=self._sizes.get(path, 0),
                 has_files=path not in self._without_files,
                 is_optional=is_optional(self._config.known, path),
+                weight=self._uncapped.get(path, 0.0),
+                most_tokens=self._most_tokens.get(path, math.inf),
             )
-            for path, stage_name in zip(paths, stage_names(paths), strict=True)
+            for path, stage_name in zip(paths, stage_names(self._config.sources), strict=True)
         ]
 
     def mixture(self) -> dict[str, float]:
         """Return the current weight of each source, by its name in validations."""
-        paths = [table.path for table in self._config.sources]
+        tables = self._config.sources
         weights = {path: self._amended.get(one.name, one.weight) for path, one in self._by_path.items()}
-        return {name: weights.get(path, 0.0) for name, path in zip(source_names(paths), paths, strict=True)}
+        return {
+            name: weights.get(table.path, 0.0)
+            for name, table in zip(source_names(tables), tables, strict=True)
+        }
 
     def _report_mixture(self) -> None:
         if not self._is_reported and len(self.sources) > 1:
@@ -212,7 +234,7 @@ class CorpusDataLoader(BaseDataLoader):
     def describe(self) -> dict[str, Any]:
         """Return the metadata that the ledger needs to map positions to samples."""
         tables = zip(self.sources, self.tables, strict=True)
-        sources = {source.name: source.describe(table.path) for source, table in tables}
+        sources = {source.name: source.describe(table.path, table.name) for source, table in tables}
         return {"seed": self._config.seed, "sources": sources, "held_out_from": self._config.held_out_from}
 
     @property
@@ -221,11 +243,11 @@ class CorpusDataLoader(BaseDataLoader):
         return (self.leases or self.walk).epoch()
 
     def __iter__(self) -> Iterator[Batch]:
-        reader = ReadAhead(self.samples, self._first, self._count, self.batches_per_step)
+        reader = ReadAhead(self.samples, self._first, self._count)
         while True:
             self._report_mixture()
             # Advance before yielding, so that a state saved while the batch is in use counts it as consumed.
-            yield as_batch(reader.next_batch(self.leases or self.walk))
+            yield as_batch(reader.next_batch(self.leases or self.walk, self.batches_per_step))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the stream positions (as JSON, since their number varies) and order settings. Equal on all ranks."""

@@ -456,7 +456,7 @@ def estimates(run: Subject) -> Iterator[str]:
     yield from merging_warnings(config, parameter_count(config))
     yield from estimated_clock_warnings(config, file)
     yield from share_warnings(shares)
-    yield from epoch_warnings(source_uses(config, estimated_island_tokens(config, file)))
+    yield from epoch_warnings(source_uses(config, estimated_island_tokens(config, file)), config)
 
 
 def _errors(messages: Iterable[str]) -> Iterator[Finding]:

@@ -25,7 +25,7 @@ from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.stages import plan_of, stage_names, tables_of
+from torchtitan_diloco.config.stages import stage_names, tables_of
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint
 from torchtitan_diloco.config.validation.consistency import (
     agreed_settings,
@@ -52,7 +52,7 @@ from torchtitan_diloco.data.reading.samples import (
     recorded_placement,
     spare_sources,
 )
-from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, plan_of, uncapped_weights
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.site.facts import described_corpora
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
@@ -75,6 +75,7 @@ from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
+    COMPUTED_WEIGHTS,
     LR_SCALE,
     SOURCES,
     STAGES,
@@ -92,6 +93,7 @@ from torchtitan_diloco.outer.history.in_effect import (
 )
 from torchtitan_diloco.outer.history.sources import Added, added_sources, exemptions
 from torchtitan_diloco.outer.history.stages import (
+    as_written,
     by_run_name,
     describe_plan,
     is_stage,
@@ -147,8 +149,9 @@ class Amended:
 
     def in_effect(self) -> dict[str, Any]:
         """Return the values that a job would train with. The weights are a list in the order of the file's sources."""
-        values = settings_in_effect(_in_file(self.config), self._amendments)
-        configured = _in_file(self.config)[WEIGHTS]
+        in_file = _in_file(self.config)
+        values = settings_in_effect(in_file, self._amendments)
+        configured = in_file[WEIGHTS]
         weights = values[WEIGHTS]
         if isinstance(weights, dict):
             weights = list(weights.values())
@@ -219,9 +222,9 @@ class Amended:
             )
 
     def _is_staged(self, key: str) -> bool:
-        """Whether a stage has given a setting its value in effect."""
+        """Whether a stage has given a setting its value in effect, or the run has computed that."""
         changing = [each for each in self._amendments if key in each.changes]
-        return any(map(is_stage, changing[-1:]))
+        return any(is_stage(each) or each.id.startswith(COMPUTED_WEIGHTS) for each in changing[-1:])
 
     def _rejected_edit(self, fact: str, remedy: str) -> Finding:
         if self.may_be_behind:
@@ -251,13 +254,15 @@ class Amended:
 
 def _in_file(config: RunConfig) -> dict[str, Any]:
     return {key: get(config, key) for key in _AMENDABLE_KEYS} | {
-        WEIGHTS: estimated_weights(config),
+        WEIGHTS: list(uncapped_weights(config)[0].values()),  # a new budget is no edit of the weights
         STAGES: plan_of(config),
     }
 
 
 def _is_same(key: str, one: Any, other: Any) -> bool:
     """Compare two values of a setting. Weights count only in proportion, and an appended source's as 0 before."""
+    if key == STAGES:
+        return as_written(one) == as_written(other)
     if key != WEIGHTS:
         return bool(one == other)
     scaled = ((a * sum(other), b * sum(one)) for a, b in zip_longest(one, other, fillvalue=0))
@@ -395,7 +400,7 @@ def _listed(config: RunConfig, corpora: Identities) -> list[ListedSource]:
             has_files=is_optional(corpora, path) or is_present(path),
             is_optional=is_optional(corpora, path),
         )
-        for path, stage_name in zip(paths, stage_names(paths), strict=True)
+        for path, stage_name in zip(paths, stage_names(config.data.sources), strict=True)
         if path in corpora
     ]
 

@@ -88,9 +88,9 @@ def _weights(checkpoint: Checkpoint, data: HeldOutSet, tokenizer: Path, seq_len:
     point = BranchPoint(Stored(checkpoint.folder, {}, checkpoint.outer))
     _, amended = point.amended().get(WEIGHTS, ({}, {}))
     weights = {}
-    names = source_names([one.path for one in data.sources])
+    names = source_names(data.sources)
     wholes = list(data.wholes(tokenizer, seq_len))
-    written = weights_of(data.sources, [len(whole) for whole in wholes])
+    written = weights_of(data.sources, [len(whole) for whole in wholes], data.temperature)
     for name, whole, weight in zip(names, wholes, written, strict=True):
         training, _ = split(whole, data.share, data.placement)
         weights[name] = amended.get(training.digest[:NAME_LENGTH], weight)

@@ -26,7 +26,7 @@ from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.formats import format_suffix
 from torchtitan_diloco.data.preparing.sources import named_files
 from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
-from torchtitan_diloco.data.reading.held_out import held_out_count
+from torchtitan_diloco.data.reading.source_weights import held_out_count
 from torchtitan_diloco.data.selection import METADATA, skipped_note
 from torchtitan_diloco.data.splits import RECORD_SUFFIXES
 from torchtitan_diloco.data.tokens.reader import vocabulary_of

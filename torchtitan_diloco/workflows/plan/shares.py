@@ -13,11 +13,13 @@ from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.schema.semi_sync import merge_weight
-from torchtitan_diloco.config.stages import plan_of, source_names, stage_names
+from torchtitan_diloco.config.stages import source_names, stage_names
 from torchtitan_diloco.data.reading.source_weights import (
+    are_weights_known,
     estimated_weights,
+    plan_of,
     stored_sequences,
-    weights_if_known,
+    training_sequences,
 )
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.history.stages import Mixture, describe_weights, mean_share, mixtures
@@ -133,7 +135,7 @@ def planned_mixtures(config: RunConfig) -> list[Mixture]:
     weights = estimated_weights(config)
     # An island whose sources all have weight 0 reads them equally.
     named = zip(
-        stage_names(config.data.paths), weights if any(weights) else [1.0] * len(weights), strict=True
+        stage_names(config.data.sources), weights if any(weights) else [1.0] * len(weights), strict=True
     )
     plan = plan_of(config)
     # A cooldown inherits the weights of the stage that its run has reached.
@@ -144,13 +146,14 @@ def planned_mixtures(config: RunConfig) -> list[Mixture]:
 def source_shares(config: RunConfig) -> list[float]:
     """Return each source's share of an island's tokens over the whole run."""
     parts = planned_mixtures(config)
-    return [mean_share(parts, name) for name in stage_names(config.data.paths)]
+    return [mean_share(parts, name) for name in stage_names(config.data.sources)]
 
 
 def stage_lines(parts: Sequence[Mixture]) -> Iterator[str]:
     for number, part in enumerate(parts if len(parts) > 1 else (), 1):
         shares = describe_weights({name: share for name, share in part.shares.items() if share})
-        yield f"Stage {number}: {part.end - part.begin:,} tokens from {part.begin:,} on; {shares}"
+        batch = f"; {part.batch_scale} times the batch" if part.batch_scale > 1 else ""
+        yield f"Stage {number}: {part.end - part.begin:,} tokens from {part.begin:,} on; {shares}{batch}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,21 +193,21 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
         return []
     paths = {path for view, _ in views for path in view.data.paths}
     sequences = {path: stored_sequences(path, config.training.seq_len) for path in paths}
-    are_weights_known = True
+    are_all_known = True
     corpora: dict[str, list[_Corpus]] = defaultdict(list)
-    first = source_names(views[0][0].data.paths)
+    first = source_names(views[0][0].data.sources)
     for view, tokens in views:
         sources = view.data.sources
-        names = source_names(view.data.paths)
+        names = source_names(sources)
         if config.data.shared and len(names) == len(first) and set(names) != set(first):
             names = first  # the same corpora under other names
-        are_weights_known &= weights_if_known(sources, [sequences[each.path] for each in sources]) is not None
+        are_all_known &= are_weights_known(view.data, [sequences[each.path] for each in sources])
         mixture = source_shares(view)
         for number, source in enumerate(sources):
             corpus = _find(corpora[names[number]], source.path, training_tokens(sequences[source.path], view))
             corpus.reads.append((mixture[number] * tokens, _shards(source, view.data.shards)))
     found = [each for namesakes in corpora.values() for each in namesakes]
-    if not are_weights_known:
+    if not are_all_known:
         return [SourceUse(each.path, None, each.tokens, None) for each in found]
     total = sum(tokens for _, tokens in views) or 1
     return [
@@ -254,10 +257,7 @@ def _has_permanent_shards(config: RunConfig) -> bool:
 
 def training_tokens(sequences: int, config: RunConfig) -> int | None:
     """Return the tokens that are not held out of a corpus with these `stored_sequences`; None if it has none."""
-    from torchtitan_diloco.data.reading.held_out import held_out_count  # slow: imports Arrow
-
-    seq_len = config.training.seq_len
-    return max(0, sequences - held_out_count(sequences, config.data.held_out)) * seq_len or None
+    return training_sequences(sequences, config.data.held_out) * config.training.seq_len or None
 
 
 def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, float]:
@@ -308,8 +308,18 @@ def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
         yield f"Source {each.path}: {100 * each.share:.3g}% of all tokens, {size}"
 
 
-def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[Finding]:
-    """Yield one warning for the sources that are repeated more than ``MOST_EPOCHS`` times."""
+def epoch_warnings(uses: Sequence[SourceUse], config: RunConfig) -> Iterator[Finding]:
+    """Yield one warning for the sources that are repeated more than ``MOST_EPOCHS`` times, and one if a cap cannot hold."""
+    cap = config.data.max_epochs
+    budget = config.training.tokens or 0
+    if cap and (
+        beyond := [each for each in uses if each.tokens and (each.share or 0) * budget > cap * each.tokens]
+    ):
+        yield Finding(
+            f"data.max_epochs: the sources that have weight cannot fill training.tokens in {cap:g} epochs, so the run "
+            f"reads {len(beyond)} of them more often, in proportion to their sizes",
+            "shorten the run or add data",
+        )
     repeated = sorted(((each.epochs or 0, each.path) for each in uses), reverse=True)
     named = [f"{path} for {_count(epochs)} epochs" for epochs, path in repeated if epochs > MOST_EPOCHS]
     if not named:
@@ -317,7 +327,7 @@ def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[Finding]:
     more = f" and {len(named) - _NAMED} more sources" if len(named) > _NAMED else ""
     remedy = "shorten the run or add data"
     if any(each.share and (each.epochs or 0) <= MOST_EPOCHS for each in uses):
-        remedy = "lower the weight, or remove all weights to weigh the sources by their tokens"
+        remedy = "lower the weight, or remove all weights to weigh the sources by their tokens, or set data.max_epochs"
     yield Finding(
         f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "
         f"{MOST_EPOCHS}",

@@ -23,12 +23,12 @@ from torchtitan_diloco.config.resolved import shown
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
-from torchtitan_diloco.config.stages import plan_of
+from torchtitan_diloco.config.stages import written_plan
 from torchtitan_diloco.errors import UserError, unwritable, writing_to
 from torchtitan_diloco.observe.reading import read_island, read_state, run_events
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.amendments import differences
-from torchtitan_diloco.outer.history.stages import describe_plan
+from torchtitan_diloco.outer.history.stages import as_written, describe_plan
 from torchtitan_diloco.store.folder import ANY_STEP, RunPaths, island_name
 from torchtitan_diloco.util.files import lock_file, write_whole
 from torchtitan_diloco.util.versions import installed, torchft_version
@@ -417,12 +417,15 @@ def _short(digests: list[str]) -> str:
 
 def _require_sent_stages(before: RunConfig, now: RunConfig, holds: str) -> None:
     """Raise UserError if the file's stages have been edited, and the run would keep its own."""
-    if plan_of(now) == plan_of(before) or now.transport.urls:  # a hub elsewhere may hold the request
+    wanted = as_written(written_plan(now))
+    if (
+        wanted == as_written(written_plan(before)) or now.transport.urls
+    ):  # a hub elsewhere may hold the request
         return
     from torchtitan_diloco.workflows.check.stored_run import config_in_effect  # slow: imports Arrow
 
-    kept = plan_of(config_in_effect(now))
-    if plan_of(now) != kept:
+    kept = written_plan(config_in_effect(now))
+    if wanted != as_written(kept):
         raise UserError(
             f"{holds} with other stages ({describe_plan(kept)}); send those of the file with "
             "`torchtitan-diloco amend FILE --stages`, or set them back"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.stages import plan_of
+from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.amendment_requests import ask
 from torchtitan_diloco.workflows.run import folder as folder_module
