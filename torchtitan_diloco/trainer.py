@@ -299,7 +299,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if self.config.validator.enable:
             self.validator.connect(partial(self._validating, setup), last_step, self.group, self.drain)
             if isinstance(setup.feed, CorpusDataLoader):
-                self.validator.weights = setup.feed.mixture
+                self.validator.weights = setup.feed.fixed_weights()
 
     # ---- TorchTitan's hooks ----------------------------------------------------------------------------------------
 

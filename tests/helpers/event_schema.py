@@ -120,6 +120,7 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "tokens": WHOLE,
         "checksum": WHOLE,
         "sources": lambda v: all(maybe(NUMBER)(s["loss"]) and POSITIVE(s["tokens"]) for s in v.values()),
+        "weights": lambda v: all(map(NUMBER, v.values())),
     },
     "consensus": {"fragment": WHOLE, "norm_ratio": maybe(NUMBER), "js_error": SECONDS},
     "round": {

@@ -18,6 +18,7 @@ from torchtitan_diloco.observe.summary.folder import NotARun
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.page import render_page
+from torchtitan_diloco.observe.views.sources import SHOWN_SOURCES
 from torchtitan_diloco.observe.views.tables import Column, Table, printable
 from torchtitan_diloco.observe.views.terminal import brief_grid, grids, warning_lines, wide_console
 from torchtitan_diloco.store.folder import RunPaths
@@ -93,11 +94,13 @@ def main(argv: list[str]) -> int:
     console = wide_console()
     table = comparison.decision()
     scores = comparison.scores()
+    sources = comparison.sources(SHOWN_SOURCES)
     console.print(
         Group(
             *brief_grid(table, console.width, BRIEF),
             table.caption,
-            *brief_grid(comparison.sources(), console.width),
+            *brief_grid(sources, console.width),
+            *filter(None, [sources.caption]),
             *(grids(scores.columns, scores.rows, console.width) if scores.rows else ()),
             *brief_grid(comparison.node_hours(), console.width),
             *warning_lines([*map(printable, skipped), *comparison.warnings()]),

@@ -10,9 +10,21 @@ import tyro
 
 from torchtitan_diloco.cli.arguments import Also, Parser, shown
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
+from torchtitan_diloco.cli.stdio import warn
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.hub_commands import RemoteRollback, RollbackHistory, RollbackRequest
+from torchtitan_diloco.net.hub_commands import (
+    RemoteRollback,
+    RollbackHistory,
+    RollbackRequest,
+    RollbackTarget,
+)
+from torchtitan_diloco.observe.summary.model import Run
+from torchtitan_diloco.observe.views.losses import held_out_before
+from torchtitan_diloco.observe.views.tables import loss
 from torchtitan_diloco.workflows.run.rollback import LocalRollback
+
+POINTS = 4096
+"""The validations to keep of each island, where the command reads the events itself."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -33,7 +45,7 @@ class RollbackOptions(SourceOptions):
     to: Annotated[int | None, shown("STEP", "none", name="step"), Also("--to")] = None
     """The step to return to. Give either this or --list."""
     list: bool = False
-    """Show the steps that the run can return to, and its earlier rollbacks."""
+    """Show the steps that the run can return to, each with its latest held-out loss, and the earlier rollbacks."""
     skip_data: bool = False
     """Skip the samples that the run has consumed since that step. Without this flag, the run reads them again."""
 
@@ -55,7 +67,7 @@ def main(argv: Sequence[str]) -> int:
         else LocalRollback(Path(options.run))
     )
     if options.to is None:
-        print(describe(run.history()))
+        print(describe(run.history(), _watched(options)))
         return 0
     run.roll_back(RollbackRequest(options.to, options.skip_data))
     data = ", and skips the samples consumed since" if options.skip_data else ""
@@ -71,10 +83,30 @@ def main(argv: Sequence[str]) -> int:
     return 0
 
 
-def describe(history: RollbackHistory) -> str:
+def _watched(options: RollbackOptions) -> Run:
+    """Return what `status` knows of the run. A rollback must not depend on that."""
+    try:
+        return options.open(options.run, POINTS)()
+    except UserError as error:
+        warn(f"the losses are unknown: {error}")
+        return Run(options.run)
+
+
+def _loss_of(target: RollbackTarget, run: Run) -> str:
+    sample = held_out_before(run, target.slot)
+    if sample is None:
+        return "-"
+    value = "not finite" if sample.value is None else loss(sample.value)
+    return value if sample.step == target.step else f"{value} at {sample.step}"
+
+
+def describe(history: RollbackHistory, run: Run) -> str:
     """Format the output of --list."""
-    lines = [f"{'step':>10} {'next slot':>10} {'merged tokens':>18}  kept as"]
-    lines += [f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {one.kept_as}" for one in history.targets]
+    lines = [f"{'step':>10} {'next slot':>10} {'merged tokens':>18}  {'held-out loss':<18}  kept as"]
+    lines += [
+        f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {_loss_of(one, run):<18}  {one.kept_as}"
+        for one in history.targets
+    ]
     if not history.targets:
         lines = [history.remedy]
     lines += [f"not usable: the {one.kept_as} at step {one.step}: {why}" for one, why in history.damaged]

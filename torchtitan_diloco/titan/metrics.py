@@ -290,6 +290,7 @@ class IslandMetrics(MetricsProcessor):
         extra_metrics: dict[str, Any] | None = None,
         *,
         sources: Mapping[str, Score] | None = None,
+        weights: Mapping[str, float] | None = None,
     ) -> None:
         if self.has_last_stage is not None:
             local = torch.tensor(loss, device=utils.device_type)
@@ -301,9 +302,8 @@ class IslandMetrics(MetricsProcessor):
         super().log_validation(loss, step, curves | (extra_metrics or {}))
         sample = self.validation_sample()
         if self.trace is not None:
-            self.trace.event(
-                "validation", step=step, **scores(loss), **sample, **source_fields(sources or {})
-            )
+            mixture = source_fields(sources or {}) | ({"weights": weights} if weights else {})
+            self.trace.event("validation", step=step, **scores(loss), **sample, **mixture)
 
     def begin_step(self, step: int) -> None:
         """``step`` is about to be trained, perhaps for the second time."""

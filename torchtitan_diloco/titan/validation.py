@@ -98,7 +98,7 @@ class IslandValidator(_FollowsRun, Validator):
     """Interruptible validator that leaves training unchanged. All ranks call ``stops`` before every batch.
 
     Attributes:
-        weights: Returns the current weight of each training source, by name.
+        weights: The weight of each training source in the loss, by name.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -116,7 +116,7 @@ class IslandValidator(_FollowsRun, Validator):
         with without_message("Setting validation steps to -1 might cause hangs"):
             super().__init__(config, **arguments)
         self.loss_fn: Any = next_token_loss(self.loss_fn)
-        self.weights: Callable[[], dict[str, float]] = dict
+        self.weights: dict[str, float] = {}
         self._tokens = self._checksum = 0
         self._sources: dict[str, Callable[[int], Iterable[Batch]]] | None = None
         self._current = ""  # the source of the pass in progress
@@ -216,7 +216,7 @@ class IslandValidator(_FollowsRun, Validator):
             with self.metrics_processor.withhold_validation() as losses:
                 super().validate(model_parts, step)
             tokens = self._sample()["tokens"]
-            sources[name], before = Score(losses[0], tokens - before), tokens
-        self.metrics_processor.log_validation(
-            mixture_score(sources, self.weights()).loss, step, sources=sources
-        )
+            sources[name] = Score(losses[0], tokens - before)
+            before = tokens
+        loss = mixture_score(sources, self.weights).loss
+        self.metrics_processor.log_validation(loss, step, sources=sources, weights=self.weights)

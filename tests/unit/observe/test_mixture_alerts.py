@@ -58,7 +58,7 @@ def test_forgetting_a_lightly_replayed_source_is_visible_but_no_alert(tmp_path):
     mixed().write(tmp_path / "b")
     report = Comparison([read_folders(tmp_path / name) for name in "ab"])
     assert report.decision().rows[0]["held_out_loss"] == pytest.approx(2.4)
-    assert [row["held_out_loss"] for row in report.sources().rows[:2]] == [2.0, 6.0]
+    assert [row["held_out_loss"] for row in report.sources().rows[:2]] == [6.0, 2.0]
     assert any("weigh their sources differently" in warning for warning in report.warnings())
 
 

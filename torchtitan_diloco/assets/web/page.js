@@ -2,6 +2,7 @@
 "use strict";
 
 const TIMEOUT_MS = 30000;
+const MANY_ROWS = 16; // more scroll within their panel, also on a phone
 const TOUCH = matchMedia("(pointer: coarse)");
 const DARK = matchMedia("(prefers-color-scheme: dark)");
 const AGE_UNITS = [["days", 86400], ["h", 3600], ["min", 60], ["s", 1]];
@@ -70,10 +71,12 @@ function drawTable(target, { columns, rows }) {
   table.createTHead().insertRow().append(...columns.map((column) => cell("th", column.title, column)));
   const body = table.createTBody();
   for (const row of rows) body.insertRow().append(...row.map((text, i) => cell("td", text, columns[i])));
-  target.className = "table";
+  const { scrollTop } = target;
+  target.className = rows.length > MANY_ROWS ? "table long" : "table";
   target.hidden = !rows.length;
   target.replaceChildren(table);
   fitTable(target);
+  target.scrollTop = scrollTop;
 }
 
 function zoomOut(chart) {
@@ -99,6 +102,10 @@ function keptZoom(chart, layout) {
   return kept;
 }
 
+function isVisible(chart, trace) {
+  return chart.chosen.get(trace.name) ?? trace.visible ?? true;
+}
+
 // Plotly's own legend neither wraps a long name nor grows with the number of islands.
 function drawLegend(chart) {
   const { data } = chart.source;
@@ -106,9 +113,9 @@ function drawLegend(chart) {
     const name = trace.name.replaceAll("&lt;", "<").replaceAll("&gt;", ">").replaceAll("&amp;", "&");
     const entry = element("button", name, trace.type === "bar" ? "bar" : trace.fill ? "frame" : trace.mode);
     entry.style.setProperty("--dot", trace.line?.color ?? trace.marker.color);
-    entry.setAttribute("aria-pressed", !chart.hiddenNames.has(trace.name));
+    entry.setAttribute("aria-pressed", isVisible(chart, trace));
     entry.onclick = () => {
-      if (!chart.hiddenNames.delete(trace.name)) chart.hiddenNames.add(trace.name);
+      chart.chosen.set(trace.name, !isVisible(chart, trace));
       drawChart(chart, chart.source);
     };
     return entry;
@@ -119,14 +126,14 @@ function drawLegend(chart) {
 async function drawChart(chart, source) {
   const { height = 240, ...layout } = structuredClone(source.layout);
   chart.source = source;
-  chart.hiddenNames ??= new Set();
+  chart.chosen ??= new Map(); // whether the user has shown or hidden a curve, by name
   chart.hidden = !source.data.length;
   drawLegend(chart);
   if (chart.hidden) return;
   Object.assign(layout, keptZoom(chart, layout), { template: { layout: theme() } });
   if (chart.style.height !== `${height}px`) Plotly.purge(chart);
   chart.style.height = `${height}px`;
-  const data = source.data.map((trace) => ({ ...trace, visible: !chart.hiddenNames.has(trace.name) }));
+  const data = source.data.map((trace) => ({ ...trace, visible: isVisible(chart, trace) }));
   await Plotly.react(chart, data, layout, PLOT_CONFIG);
 }
 

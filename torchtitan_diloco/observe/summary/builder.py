@@ -22,8 +22,10 @@ from torchtitan_diloco.observe.summary.model import (
     Merge,
     Sample,
     Series,
+    SourceLosses,
     Summary,
     Totals,
+    source_points,
 )
 from torchtitan_diloco.observe.summary.timing import DelayMeter, NodeMeter, StallMeter
 from torchtitan_diloco.outer.history.amendments import SYNC_EVERY
@@ -31,6 +33,7 @@ from torchtitan_diloco.store.events import ALL_REJECTED, MILESTONE_COMMAND, NOT_
 
 TEXT_LIMIT = 500  # characters
 LANDMARKS = 128
+LOSS_DIGITS = 4  # of each source's curve
 FROZEN_S, FROZEN_INTERVALS = 10.0, 10
 """A gap without events counts as lost time if it exceeds both this many seconds and this many logging intervals."""
 REORDER_S = 1.0
@@ -231,7 +234,7 @@ class SummaryBuilder(Struct):
         if (validated := summary.held_out.last()) and validated.step > step:
             summary.held_out_sources = {}
         curves: list[Series[Any]] = [summary.history, summary.held_out, *summary.consensus.values()]
-        curves += [summary.delta_norms, summary.outliers]
+        curves += [summary.delta_norms, summary.outliers, summary.source_losses]
         for series in curves:
             while (last := series.last()) is not None and last.step > step:
                 series.pop()
@@ -257,9 +260,12 @@ class SummaryBuilder(Struct):
         tokens = totals.tokens + self._unlogged_tokens(event.step)
         slot = summary.merges[-1].slot if summary.merges else None
         summary.held_out_sources = {name: score.loss for name, score in event.sources.items()}
-        # Up to 0.6.0, the event's own loss weighed the sources by their sizes.
-        loss = self._mixed_loss() or event.loss
-        sample = Sample(t, event.step, loss, tokens, totals.bytes_sent, slot)
+        summary.held_out_weights = _shares(event.weights)
+        if summary.held_out_weights:
+            sample = Sample(t, event.step, event.loss, tokens, totals.bytes_sent, slot, self._mixed_loss())
+        else:  # up to 0.6.0, the event's own loss weighed the sources by their sizes
+            sample = Sample(t, event.step, self._mixed_loss() or event.loss, tokens, totals.bytes_sent, slot)
+        self._add_source_losses(sample)
         summary.held_out.add(sample, self.points)
         summary.latest_held_out = [*summary.latest_held_out, sample][-LATEST:]
         data = (event.tokens, event.checksum) if event.tokens else None
@@ -268,11 +274,19 @@ class SummaryBuilder(Struct):
         summary.validated_on = data
         summary.mixed_losses.pop(event.step, None)
 
+    def _add_source_losses(self, sample: Sample) -> None:
+        summary = self.summary
+        if not (losses := summary.held_out_sources):
+            return
+        names = summary.source_names = list(dict.fromkeys([*summary.source_names, *losses]))
+        values = [value and round(value, LOSS_DIGITS) for value in map(losses.get, names)]
+        point = SourceLosses(sample.t, sample.step, sample.slot, values)
+        summary.source_losses.add(point, source_points(len(names), self.points))
+
     def _mixture(self, event: records.Mixture) -> None:
         """Begin a new comparison of losses if the shares change, from the latest validation under the new shares."""
         summary = self.summary
-        total = sum(event.weights.values()) or 1.0
-        shares = {name: round(weight / total, 9) for name, weight in event.weights.items()}
+        shares = _shares(event.weights)
         is_unchanged = summary.mixture in ({}, shares)
         summary.mixture = shares
         if is_unchanged:
@@ -567,6 +581,11 @@ class SummaryBuilder(Struct):
             self.summary.fault_count += 1
             faults.append(Fault(t, self.summary.totals.step, kind, reason, is_planned=is_planned))
             del faults[: -self.points]
+
+
+def _shares(weights: dict[str, float]) -> dict[str, float]:
+    total = sum(weights.values()) or 1.0
+    return {name: round(weight / total, 9) for name, weight in weights.items()}
 
 
 def _is_freeze(gap_s: float, usual_s: float) -> bool:

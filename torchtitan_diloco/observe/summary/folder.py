@@ -34,9 +34,11 @@ from torchtitan_diloco.observe.summary.model import (
     Run,
     Sample,
     Series,
+    SourceLosses,
     Summary,
     Timeline,
     Totals,
+    source_points,
 )
 from torchtitan_diloco.observe.token_counts import TokenCounts, total_counts
 from torchtitan_diloco.outer.history.rollback import Rollback
@@ -317,6 +319,17 @@ def joined_summary(logs: Sequence[Summary]) -> Summary:
     return reduce(_continued, logs)
 
 
+def _source_losses(
+    names: Sequence[str], past: Summary, now: Summary, offset_s: float
+) -> Series[SourceLosses]:
+    joined: Series[SourceLosses] = Series()
+    for summary, start in ((past, 0.0), (now, offset_s)):
+        for point in summary.source_losses.all():
+            values = list(map(summary.losses_by_source(point).get, names))
+            joined.add(replace(point, t=start + point.t, values=values), source_points(len(names)))
+    return joined
+
+
 def _continued(past: Summary, now: Summary) -> Summary:
     followed = max(past.rollbacks, default=0)
     if missed := [step for generation, step in now.rollbacks.items() if generation > followed]:
@@ -340,6 +353,7 @@ def _continued(past: Summary, now: Summary) -> Summary:
     faults += [replace(each, t=each.t + offset_s) for each in now.faults]
     history = [*past.curve()[1:], *(_totals_after(before, each) for each in now.history.all())]
     held_out = [*past.latest_held_out, *(_sample_after(before, each) for each in now.latest_held_out)]
+    source_names = list(dict.fromkeys([*past.source_names, *now.source_names]))
     has_other_data = now.validated_on not in (None, past.validated_on)
     validated_since = past.totals.step + 1 if has_other_data else past.validated_since
     return replace(
@@ -352,6 +366,8 @@ def _continued(past: Summary, now: Summary) -> Summary:
         peaks=past.peaks + now.peaks,
         held_out=samples(past.held_out, now.held_out),
         latest_held_out=held_out[-LATEST:],
+        source_names=source_names,
+        source_losses=_source_losses(source_names, past, now, offset_s),
         validated_since=now.validated_since or validated_since,
         delta_norms=samples(past.delta_norms, now.delta_norms),
         outliers=samples(past.outliers, now.outliers),

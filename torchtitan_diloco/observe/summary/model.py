@@ -18,6 +18,9 @@ from torchtitan_diloco.util.durations import usual_s
 
 POINTS = 128
 """Default limit on the length of a curve."""
+FULL_SOURCES = 32
+"""The curves of more sources than this share the points of this many, so that a report to the hub stays small."""
+LEAST_POINTS = 16
 RECENT = 20
 """Number of merges that count as recent."""
 LATEST = 3
@@ -149,7 +152,8 @@ class Totals(Struct, array_like=True, gc=False):
 class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
     """A measurement. ``value`` is None if it was not finite.
 
-    A validation also records the island's counters and its latest committed slot.
+    A validation also records the island's counters and its latest committed slot. If its ``value`` has other weights
+    than the training had at the time, ``mixed`` is the loss by the latter.
     """
 
     t: float
@@ -158,6 +162,22 @@ class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
     tokens: int | None = None
     bytes_sent: int = 0
     slot: int | None = None
+    mixed: float | None = None
+
+
+class SourceLosses(Struct, array_like=True, gc=False):
+    """A validation's loss on each of ``Summary.source_names``; None if it was not finite or the source was not scored."""
+
+    t: float
+    step: int
+    slot: int | None
+    values: list[float | None]
+
+
+def source_points(sources: int, points: int = POINTS) -> int:
+    """Return the even limit on the length of each source's curve, where other curves have ``points``."""
+    shared = points * FULL_SOURCES // max(FULL_SOURCES, sources)
+    return min(points, max(LEAST_POINTS, shared - shared % 2))
 
 
 class Merge(Struct, array_like=True, gc=False):
@@ -222,6 +242,8 @@ class Summary(Struct):
         validated_on: Token count and checksum of the latest validation's data, if known.
         branch_warnings: The state that the island could not take over from its initial checkpoint.
         held_out_sources: The latest validation's loss on each source, if it had several.
+        held_out_weights: The sources' shares in that validation's loss; empty if those were the ``mixture``.
+        source_names, source_losses: Each source's held-out curve.
         faults: The latest of ``fault_count`` faults.
         account: The island's token counts, if its method keeps them.
         contributions: Island -> fragment -> the latest two slots that merged its deltas.
@@ -356,6 +378,9 @@ class Summary(Struct):
     peaks: list[tuple[float, int]] = []
     stages: list[Stage] = []
     stage_times: dict[int, float] = {}
+    held_out_weights: dict[str, float] = {}
+    source_names: list[str] = []
+    source_losses: Series[SourceLosses] = field(default_factory=Series)
 
     @property
     def begun_stages(self) -> list[Stage]:
@@ -388,7 +413,12 @@ class Summary(Struct):
 
     def held_out_shares(self) -> tuple[float, ...]:
         """Return the shares that weigh the held-out loss, in the order of the sources' names."""
-        return tuple(self.mixture.get(name, 0.0) for name in sorted(self.held_out_sources))
+        shares = self.held_out_weights or self.mixture
+        return tuple(shares.get(name, 0.0) for name in sorted(self.held_out_sources))
+
+    def losses_by_source(self, losses: SourceLosses) -> dict[str, float | None]:
+        """Name the values of one of ``source_losses``, which lack the sources that were added later."""
+        return dict(zip(self.source_names, losses.values, strict=False))
 
     def name(self, island: int) -> str:
         return f"island {island} ({self.site})" if self.site else f"island {island}"

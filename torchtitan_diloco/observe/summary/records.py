@@ -79,6 +79,7 @@ class Validation(Record):
     tokens: int = 0
     checksum: int = 0
     sources: dict[str, SourceScore] = {}
+    weights: dict[str, Annotated[float, msgspec.Meta(ge=0)]] = {}
 
 
 class Mixture(Record):

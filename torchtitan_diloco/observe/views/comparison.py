@@ -8,7 +8,7 @@ from torchtitan_diloco.observe.summary.model import Fault, Run
 from torchtitan_diloco.observe.views.completion import node_table
 from torchtitan_diloco.observe.views.curves import Point, Progress, hub_zero, spikes
 from torchtitan_diloco.observe.views.dashboard import RunCharts
-from torchtitan_diloco.observe.views.losses import held_out_source_table, lacks_final_validation
+from torchtitan_diloco.observe.views.losses import lacks_final_validation
 from torchtitan_diloco.observe.views.page import (
     Json,
     Mark,
@@ -23,6 +23,7 @@ from torchtitan_diloco.observe.views.page import (
     time_axis,
 )
 from torchtitan_diloco.observe.views.scores import latest_score_table, score_charts, score_rows
+from torchtitan_diloco.observe.views.sources import source_table_of_runs, validations_of
 from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import run_status, warnings_of
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, percent, to_csv
@@ -55,6 +56,7 @@ FAULTS = (
     Column("recovery_s", "recovery", duration),
     Column("reason", "reason"),
 )
+SOURCE_CURVES = tuple(Column(key, key) for key in ("run", "source", "step", "wall_s", "tokens", "loss"))
 
 
 class Comparison:
@@ -71,8 +73,8 @@ class Comparison:
         caption = "" if self._target is None else f"Target: {self._metric} loss {loss(self._target)}."
         return Table("Summary", DECISION, [self._row(one) for one in self._runs], caption)
 
-    def sources(self) -> Table:
-        return held_out_source_table([one.run for one in self._runs])
+    def sources(self, most: int | None = None) -> Table:
+        return source_table_of_runs([one.run for one in self._runs], most)
 
     def scores(self) -> Table:
         return latest_score_table([one.run for one in self._runs])
@@ -134,12 +136,18 @@ class Comparison:
             )
 
     def page(self, more: Sequence[Table] = ()) -> Json:
-        timelines = [RunCharts(one.run).timeline(f"Timeline: {one.run.name}") for one in self._runs]
+        by_run = [(one.run.name, RunCharts(one.run)) for one in self._runs]
+        timelines = [charts.timeline(f"Timeline: {name}") for name, charts in by_run]
         panels = [
             table_panel(self.decision()),
             *table_panels(*more, self.sources(), self.node_hours()),
             *self._charts("held-out"),
             *self._charts("training"),
+            *(
+                panel
+                for name, charts in by_run
+                for panel in charts.sources(f"Held-out curves of the sources: {name}")
+            ),
             *score_charts([one.run for one in self._runs]),
             *table_panels(self.scores()),
             *timelines,
@@ -154,6 +162,9 @@ class Comparison:
         decision = self.decision().rows
         optional = {
             "-sources": self.sources(),
+            "-source-curves": Table(
+                "", SOURCE_CURVES, [row for one in self._runs for row in _source_curves(one)]
+            ),
             "-node-hours": self.node_hours(),
             "-scores": self.scores()._replace(rows=score_rows([one.run for one in self._runs])),
         }
@@ -237,6 +248,13 @@ def _loss_by(xs: Sequence[float], points: Sequence[Point], texts: Sequence[str])
         mean = _mean([points[index].loss for index in (first, *others)])
         is_averaged = others and mean is not None
         yield x, mean, f"mean loss {loss(mean)} of {1 + len(others)} points" if is_averaged else texts[first]
+
+
+def _source_curves(one: Progress) -> Iterator[Row]:
+    validations = validations_of(one.run)
+    for validation, point in zip(validations, one.at([each.t for each in validations]), strict=True):
+        place = {"run": one.run.name, "step": validation.step, "wall_s": point.wall_s, "tokens": point.tokens}
+        yield from (place | {"source": name, "loss": value} for name, value in validation.losses.items())
 
 
 def _spikes(one: Progress, index: int, xs: Sequence[float]) -> Json:

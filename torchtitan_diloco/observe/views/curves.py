@@ -186,7 +186,11 @@ class Progress:
     def stages(self) -> dict[int, Point]:
         """Return where each stage began, by number."""
         times = stage_times(self.summaries, self.starts)
-        return dict(zip(times, self._locate([(t, None) for t in times.values()]), strict=True))
+        return dict(zip(times, self.at(list(times.values())), strict=True))
+
+    def at(self, times: Sequence[float]) -> list[Point]:
+        """Return the islands' counters at these times."""
+        return self._locate([(t, None) for t in times])
 
     def latest_training_loss(self) -> float | None:
         """Average the last logged losses of the islands that trained last. Return None if any is not finite."""

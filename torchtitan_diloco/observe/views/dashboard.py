@@ -35,6 +35,7 @@ from torchtitan_diloco.observe.views.page import (
     trace_fields,
 )
 from torchtitan_diloco.observe.views.scores import score_charts, score_table
+from torchtitan_diloco.observe.views.sources import source_charts, source_table
 from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import (
     headline,
@@ -76,6 +77,8 @@ def dashboard(run: Run) -> Json:
         charts.timeline(),
         *table_panels(token_table(status), node_table(status["islands"])),
         *charts.curves(),
+        *charts.sources(),
+        *table_panels(source_table(status)),
         *score_charts([run]),
         *table_panels(score_table(status)),
         charts.lost_time(),
@@ -224,6 +227,9 @@ class RunCharts:
             )
             yield self._chart("Consensus", axis(CONSENSUS[name]), lines)
 
+    def sources(self, title: str = "Held-out curves of the sources") -> Iterator[Json]:
+        return source_charts(self._run, title, self._tokens, self._stages_by_tokens())
+
     def lost_time(self) -> Json:
         lost = [
             one.totals() | {"repeated": self._summaries[i].repeated_s} for i, one in self._timelines.items()
@@ -303,8 +309,10 @@ class RunCharts:
         """Plot losses against the tokens of all islands, so that a wait in a queue takes no room."""
         lines = [trace for island in self._summaries for trace in traces(island)]
         x = axis("tokens of all islands", rangemode="tozero")
-        stages = stage_marks({number: self._tokens([t])[0] for number, t in self._stages.items()})
-        return chart(title, lines, empty, xaxis=x, yaxis=axis("loss"), shapes=stages)
+        return chart(title, lines, empty, xaxis=x, yaxis=axis("loss"), shapes=self._stages_by_tokens())
+
+    def _stages_by_tokens(self) -> list[Json]:
+        return stage_marks({number: self._tokens([t])[0] for number, t in self._stages.items()})
 
     def _chart(self, title: str, y: Json, lines: list[Json], empty: str = "No data yet.") -> Json:
         stages = stage_marks({number: t / self._unit for number, t in self._stages.items()})

@@ -1,10 +1,9 @@
-"""A run's losses: checks for a diverged or rising loss, and the latest held-out losses by island and by source.
+"""A run's losses: checks for a diverged or rising loss, and the latest held-out losses by island.
 
 Each ``diverged_*`` and ``rising_*`` check returns a description, or "" if all is well.
 """
 
 import math
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import pairwise, takewhile
 from statistics import fmean, median
@@ -12,8 +11,8 @@ from statistics import fmean, median
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.observe.scores import mean_loss
 from torchtitan_diloco.observe.summary.model import LATEST, IslandReport, Run, Sample, Summary
+from torchtitan_diloco.observe.views.sources import SHOWN_SOURCES
 from torchtitan_diloco.observe.views.states import current, is_finished
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, printable
 
@@ -151,13 +150,15 @@ def _held_out(reports: Sequence[IslandReport]) -> list[Sample]:
         is_past = one.step <= last.step if one.slot is None or last.slot is None else one.slot <= last.slot
         if summary is latest or (is_past and _basis(summary) == _basis(latest)):
             samples.pop((one.step, one.slot), None)
-            samples[one.step, one.slot] = replace(one, value=summary.mixed_losses.get(one.step, one.value))
+            # The model may forget what it no longer trains on, so the alerts go by the current mixture.
+            mixed = summary.mixed_losses.get(one.step, one.mixed or one.value)
+            samples[one.step, one.slot] = replace(one, value=mixed)
     return list(samples.values())
 
 
 def _basis(summary: Summary) -> object:
     """Return what two islands must share for their held-out losses to be comparable. Their sources' names may differ."""
-    return summary.validated_on, sorted(summary.held_out_shares())
+    return summary.validated_on, sorted(summary.mixture.get(name, 0.0) for name in summary.held_out_sources)
 
 
 def _overfits(reports: Sequence[IslandReport], samples: Sequence[Sample]) -> bool:
@@ -179,9 +180,11 @@ def _noise(values: Sequence[float]) -> float:
 
 
 def held_out_island_table(status: Row) -> Table:
-    """Return the latest validation of each island, with a column for each source."""
+    """Return the latest validation of each island, with a column for each source if those are few."""
     islands = [row for row in status["islands"] if row.get("held_out_step") is not None]
     names = dict.fromkeys(name for row in islands for name in row["held_out_sources"])
+    if len(names) > SHOWN_SOURCES:
+        names = {}
     return Table(
         "Held-out loss",
         [
@@ -194,20 +197,15 @@ def held_out_island_table(status: Row) -> Table:
     )
 
 
-def held_out_source_table(runs: Sequence[Run]) -> Table:
-    """Return each run's latest loss on each source: the mean over the islands that validated it at the latest step."""
-    rows = []
-    for run in runs:
-        found: dict[str, dict[int, list[float | None]]] = defaultdict(lambda: defaultdict(list))
-        for summary in run.summaries().values():
-            if last := summary.held_out.last():
-                for name, value in summary.held_out_sources.items():
-                    found[name][last.step].append(value)
-        for name, by_step in found.items():
-            step, values = max(by_step.items())
-            rows.append({"run": run.name, "source": name, "step": step, "held_out_loss": mean_loss(values)})
-    columns = [Column("run", "run"), Column("source", "source"), Column("step", "step", count), _LOSS_COLUMN]
-    return Table("Held-out loss by source", columns, rows)
+def held_out_before(run: Run, slot: int) -> Sample | None:
+    """Return the latest validation of a model that has none of the slots from ``slot`` on."""
+    samples = [
+        sample
+        for summary in run.summaries().values()
+        for sample in (*summary.held_out.all(), *summary.latest_held_out)
+        if (-1 if sample.slot is None else sample.slot) < slot
+    ]
+    return max(samples, key=lambda one: (-1 if one.slot is None else one.slot, one.step), default=None)
 
 
 def lacks_final_validation(run: Run) -> bool:

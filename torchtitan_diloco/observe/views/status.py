@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 from torchtitan_diloco.observe.summary.builder import outage_cause
 from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, STATES, IslandReport, Run, Timeline
 from torchtitan_diloco.observe.token_counts import CAUSES
-from torchtitan_diloco.observe.views import completion, losses, tokens
+from torchtitan_diloco.observe.views import completion, losses, sources, tokens
 from torchtitan_diloco.observe.views.alerts import KINDS, Alert, alerts_of, find_alerts
 from torchtitan_diloco.observe.views.states import (
     advancing,
@@ -118,6 +118,7 @@ def run_status(run: Run) -> dict[str, Any]:
         **completion.budget_fields(run),
         **completion.stage_fields(run),
         "islands": islands,
+        "sources": sources.source_rows(run),
         "scores": [{"step": one.step, "tokens": one.tokens, "scores": one.scores} for one in run.scores],
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
@@ -357,6 +358,18 @@ def token_table(status: Row) -> Table:
         rows,
         "These counts cover the whole run. Without a hub, a purge of a site's folder restarts them and its node-hours.",
     )
+
+
+def run_notes(status: Row) -> list[str]:
+    """Describe the stages and the latest validation."""
+    return [*completion.stage_lines(status), *_latest_validation(status), *sources.worse_sources(status)]
+
+
+def _latest_validation(status: Row) -> Iterator[str]:
+    if rows := losses.held_out_island_table(status).rows:
+        row = max(rows, key=lambda row: row["held_out_step"])
+        value = "not finite" if row["held_out_loss"] is None else loss(row["held_out_loss"])
+        yield f"held-out loss {value} at step {row['held_out_step']:,} of island {row['id']}"
 
 
 def island_notes(status: Row) -> list[str]:

@@ -10,19 +10,21 @@ from rich.console import Console, Group
 from rich.text import Text
 
 from torchtitan_diloco.observe.views.alerts import alert_line
-from torchtitan_diloco.observe.views.completion import node_table, stage_lines
+from torchtitan_diloco.observe.views.completion import node_table
 from torchtitan_diloco.observe.views.losses import held_out_island_table
 from torchtitan_diloco.observe.views.scores import score_table
+from torchtitan_diloco.observe.views.sources import source_table
 from torchtitan_diloco.observe.views.status import (
     FINISHED,
     NEEDS_ATTENTION,
     headline,
     island_notes,
     remarks,
+    run_notes,
     status_table,
     token_table,
 )
-from torchtitan_diloco.observe.views.tables import Column, Row, Table, filled, loss, printable
+from torchtitan_diloco.observe.views.tables import Column, Row, Table, filled, printable
 
 STYLES = {
     "training": "green",
@@ -61,7 +63,7 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
     verdict = status["verdict"]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
     totals = [headline(status)] if details else wrap(headline(status, with_progress=False), min(width, WIDTH))
-    notes = [*totals, *stage_lines(status), *_latest_validation(status), *island_notes(status)]
+    notes = [*totals, *run_notes(status), *island_notes(status)]
     return Group(
         Text(printable(f"{status['run']}: {verdict['text']}"), f"bold {STYLES[verdict['state']]}"),
         *(_all_tables(status, width) if details else _brief_tables(status, width)),
@@ -87,18 +89,12 @@ def _all_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
         token_table(status),
         node_table(status["islands"]),
         held_out_island_table(status),
+        source_table(status),
         score_table(status),
     ):
         if table.rows:
             yield from grids(table.columns, table.rows, width)
             yield from filter(None, [table.caption])
-
-
-def _latest_validation(status: Row) -> Iterator[str]:
-    if rows := held_out_island_table(status).rows:
-        row = max(rows, key=lambda row: row["held_out_step"])
-        value = "not finite" if row["held_out_loss"] is None else loss(row["held_out_loss"])
-        yield f"held-out loss {value} at step {row['held_out_step']:,} of island {row['id']}"
 
 
 def warning_lines(warnings: Iterable[str]) -> list[Text]:

@@ -218,6 +218,12 @@ class CorpusDataLoader(BaseDataLoader):
             for name, table in zip(source_names(tables), tables, strict=True)
         }
 
+    def fixed_weights(self) -> dict[str, float]:
+        """Return the weights of the held-out loss: those of the file, which no stage, amendment or cap changes."""
+        tables = self._config.sources
+        names = source_names(tables)
+        return {name: self._uncapped.get(table.path, 0.0) for name, table in zip(names, tables, strict=True)}
+
     def _report_mixture(self) -> None:
         if not self._is_reported and len(self.sources) > 1:
             weights = self.mixture()

@@ -23,9 +23,7 @@ from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.scores import Score, mixture_score
-from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.samples.leases import run_positions
-from torchtitan_diloco.store.branch_point import BranchPoint, Stored
 from torchtitan_diloco.store.model_record import CORPORA
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import base_config
@@ -80,21 +78,14 @@ def evaluate_mixture(
         scorer = Scorer(config, model.global_parameters(checkpoint))
     sample = data.sample(parts, limit)
     sources = {name: Score(*scorer.loss(batches([part], batch_size))) for name, part in sample.items()}
-    return mixture_score(sources, _weights(checkpoint, data, tokenizer, config.training.seq_len)), sources
+    return mixture_score(sources, _weights(data, tokenizer, config.training.seq_len)), sources
 
 
-def _weights(checkpoint: Checkpoint, data: HeldOutSet, tokenizer: Path, seq_len: int) -> dict[str, float]:
-    """Return the weight of each source by name, after the amendments in the checkpoint."""
-    point = BranchPoint(Stored(checkpoint.folder, {}, checkpoint.outer))
-    _, amended = point.amended().get(WEIGHTS, ({}, {}))
-    weights = {}
-    names = source_names(data.sources)
-    wholes = list(data.wholes(tokenizer, seq_len))
-    written = weights_of(data.sources, [len(whole) for whole in wholes], data.temperature)
-    for name, whole, weight in zip(names, wholes, written, strict=True):
-        training, _ = split(whole, data.share, data.placement)
-        weights[name] = amended.get(training.digest[:NAME_LENGTH], weight)
-    return weights
+def _weights(data: HeldOutSet, tokenizer: Path, seq_len: int) -> dict[str, float]:
+    """Return the weight of each source by name, as in the run's validations."""
+    sizes = [len(whole) for whole in data.wholes(tokenizer, seq_len)]
+    weights = weights_of(data.sources, sizes, data.temperature)
+    return dict(zip(source_names(data.sources), weights, strict=True))
 
 
 def _require_held_out(
