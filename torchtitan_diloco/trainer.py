@@ -296,6 +296,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if isinstance(setup.feed, CorpusDataLoader):
             setup.feed.on_mixture = lambda weights: self.trace.event("mixture", weights=weights)
             setup.feed.batches_per_step = batches_per_step(self)
+            if self.trace.folder is not None:
+                setup.feed.open_log(self.trace.folder)
         if self.config.validator.enable:
             self.validator.connect(partial(self._validating, setup), last_step, self.group, self.drain)
             if isinstance(setup.feed, CorpusDataLoader):
@@ -438,6 +440,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
                 self.trace.event("end", tokens=self.ntokens_seen * self.group.size // copies)
                 self.trace.state("done")
         super().close()  # waits for a save that is under way
+        if hasattr(self, "_setup") and isinstance(self._setup.feed, CorpusDataLoader):
+            self._setup.feed.close_log()
         if hasattr(self, "trace"):
             self.trace.close()
         if reporter := getattr(self, "reporter", None):
@@ -491,6 +495,9 @@ class DiLoCoTrainer(GraphSafeTrainer):
         except semi_sync.Discarded:
             self.ntokens_seen = seen
             raise
+        finally:  # the samples of a step that has failed are of the most interest
+            if isinstance(self._setup.feed, CorpusDataLoader):
+                self._setup.feed.log_step(step)
         if not self.train_timeout.warmed_up and isinstance(self.checkpointer, IslandCheckpointManager):
             self.checkpointer.reserve_copy()  # the optimizer's state exists now
         self.train_timeout.warmed_up = True

@@ -22,6 +22,7 @@ from torchtitan_diloco.cli.arguments import (
     shown,
     shown_as_output,
 )
+from torchtitan_diloco.cli.data_show import Show
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.cli.stdio import warn
 from torchtitan_diloco.config.load import load_config
@@ -533,6 +534,7 @@ Command = (
     | Annotated[Verify, tyro.conf.subcommand("verify")]
     | Annotated[Inspect, tyro.conf.subcommand("inspect")]
     | Annotated[Audit, tyro.conf.subcommand("audit")]
+    | Annotated[Show, tyro.conf.subcommand("show")]
 )
 PARSER = Parser[Any]("data", Command, with_settings=Prepare)
 

@@ -130,6 +130,8 @@ class IslandPaths(_Folder):
     """The samples that the island has consumed, for `data audit`."""
     reading = Entry("reading.json")
     """The samples that it has read since the ledger's last entry."""
+    samples = Entry("samples.jsonl")
+    """The samples of each step, for `data show`."""
     tape = Entry("tape.jsonl")
     """The order of a decoupled run's merges, for a replay."""
 

@@ -151,10 +151,9 @@ def holds(sources: Sequence[Source]) -> dict[str, str]:
 def ids_of(picks: Picks, sources: Sequence[Source]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
     """(id in its source, epoch) of each pick, int64 [n] both."""
     ids, epochs = np.empty(len(picks), dtype=np.int64), np.empty(len(picks), dtype=np.int64)
-    for index, source in enumerate(sources):
+    for index in set(picks.source.tolist()):
+        source = sources[index]
         here = picks.source == index
-        if not here.any():
-            continue
         shard, position = picks.shard[here], picks.position[here]
         if source.parts:
             ids[here], epochs[here] = _ids_in_parts(shard, position, source)
@@ -189,13 +188,13 @@ def _ids_in_parts(
 
 def _ordered(places: npt.NDArray[np.int64], source: Source, epoch: int) -> npt.NDArray[np.int64]:
     if source.samples <= _CACHED_SAMPLES:
-        return _whole_order(source.samples, source.seed, epoch)[places]
+        return _whole_order(source.samples, source.seed, epoch)[places].astype(np.int64)
     return permute(places, source.samples, seed=source.seed, epoch=epoch)
 
 
-@lru_cache(maxsize=32)
-def _whole_order(samples: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-    return permute(np.arange(samples), samples, seed=seed, epoch=epoch)
+@lru_cache(maxsize=512)  # a mixture may have hundreds of small sources; 32 MB at most
+def _whole_order(samples: int, seed: int, epoch: int) -> npt.NDArray[np.uint16]:
+    return permute(np.arange(samples), samples, seed=seed, epoch=epoch).astype(np.uint16)
 
 
 def check_streams(names: Iterable[str], sources: Sequence[Source]) -> list[str]:

@@ -109,6 +109,11 @@ class Walk:
         source, ids, epochs = self._own[1]
         return source[begin : begin + count], ids[begin : begin + count], epochs[begin : begin + count]
 
+    def latest(self) -> Picks:
+        """Return the whole micro-batch that was consumed last. Call it before any other method."""
+        assert self._ahead is not None
+        return self._ahead[self._used - self._batch_size : self._used]
+
     def _advance(self) -> None:
         inactive = self._inactive
         self._begin = {name: p for name, p in self.positions().items() if name not in inactive}
@@ -140,6 +145,8 @@ class LeaseWalk:
         self._batches = 0  # before the next one, since the run began
         self.layouts = {s.name: Layout(s.samples, s.shards) for s in sources if s.present}
         self.taken = 0
+        self._latest: Picks | None = None
+        self._shares: dict[str, float] | None = None  # until the weights change
         self.assign({})
 
     @property
@@ -153,6 +160,9 @@ class LeaseWalk:
         """Switch to these leases. The last of each source must be endless."""
         self._positions = {name: position for name, (position, _) in spans.items()}
         self._stops = {name: stop for name, (_, stop) in spans.items()}
+        self._by_source: dict[str, list[str]] = {}
+        for name in spans:
+            self._by_source.setdefault(parse_name(name).source, []).append(name)
 
     def seek(self, batches: int) -> None:
         """Draw the sources that follow this many of the island's micro-batches. The leases keep their positions."""
@@ -161,10 +171,13 @@ class LeaseWalk:
     def weigh(self, weights: Mapping[str, float]) -> None:
         """Change the mixture weights. Omitted sources use their original weight."""
         self._sources = [replace(s, weight=weights.get(s.name, s.weight)) for s in self._given]
+        self._shares = None
 
-    def shares(self) -> dict[str, float]:
+    def shares(self) -> Mapping[str, float]:
         """Return the share of the samples of each source that the island holds."""
-        return shares_of({source.name: source.weight for source in self._sources if source.present})
+        if self._shares is None:
+            self._shares = shares_of({each.name: each.weight for each in self._sources if each.present})
+        return self._shares
 
     def positions(self) -> dict[str, int]:
         return dict(self._positions)
@@ -190,18 +203,26 @@ class LeaseWalk:
             [shares.get(source.name, 0.0) for source in self._sources], start, self._batch_size
         )
         picks = Picks(drawn, np.empty_like(drawn), np.empty_like(drawn))
-        for index, source in enumerate(self._sources):
+        for index in set(drawn.tolist()):
+            source = self._sources[index]
             rows = np.flatnonzero(drawn == index)
-            for name, position in self._positions.items():
+            for name in self._by_source.get(source.name, ()):
+                position = self._positions[name]
                 size = min(len(rows), self._stops[name] - position)
-                if size > 0 and parse_name(name).source == source.name:
+                if size > 0:
                     picks.shard[rows[:size]], picks.position[rows[:size]] = self._locate(name, position, size)
                     self._positions[name], rows = position + size, rows[size:]
             assert not len(rows), f"the leases of source {source.name} have run out"
         self.taken += self._batch_size
         self._batches += 1
+        self._latest = picks
         own = picks[first : first + count]
         return own.source, *ids_of(own, self._sources)
+
+    def latest(self) -> Picks:
+        """Return the whole micro-batch that was consumed last."""
+        assert self._latest is not None
+        return self._latest
 
     def _locate(
         self, name: str, position: int, count: int

@@ -3,9 +3,11 @@
 import json
 import logging
 import math
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Annotated, Any
 
 import torch
@@ -15,6 +17,7 @@ from torchtitan.components.tokenizer import BaseTokenizer
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.stages import source_names, stage_names
 from torchtitan_diloco.data.auditing.history import source_of
+from torchtitan_diloco.data.auditing.sample_log import Job, LoggedSource, SampleLog
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.divided.parts import DividedCorpus
@@ -23,7 +26,7 @@ from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.data.reading.listed import ListedSource
 from torchtitan_diloco.data.reading.samples import Placement, StandIn, is_optional, reopen, require_embeddings
 from torchtitan_diloco.data.reading.source_weights import weights_of
-from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Picks, Source, check_streams
 from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
@@ -162,6 +165,10 @@ class CorpusDataLoader(BaseDataLoader):
         """Receives the weights of several sources, by their names in validations, before the first batch that uses them."""
         self._amended: Mapping[str, float] = {}
         self._is_reported = False
+        self._tokenizer_folder = folder
+        self._seq_len = seq_len
+        self._log: SampleLog | None = None
+        self._unlogged: list[Picks] = []
 
     def holds(self) -> dict[str, str]:
         """The shards this island may read, by source."""
@@ -253,7 +260,37 @@ class CorpusDataLoader(BaseDataLoader):
         while True:
             self._report_mixture()
             # Advance before yielding, so that a state saved while the batch is in use counts it as consumed.
-            yield as_batch(reader.next_batch(self.leases or self.walk, self.batches_per_step))
+            walk = self.leases or self.walk
+            batch = reader.next_batch(walk, self.batches_per_step)
+            if self._log is not None:
+                self._unlogged.append(walk.latest())
+            yield as_batch(batch)
+
+    def open_log(self, folder: Path) -> None:
+        """Record the samples of each step in an island's ``folder``. One rank does that for all."""
+        config = self._config
+        names = dict(zip((table.path for table in config.sources), stage_names(config.sources), strict=True))
+        pairs = zip(self.tables, self.sources, strict=True)
+        job = Job(
+            sources=[LoggedSource.of(names[table.path], table, source) for table, source in pairs],
+            tokenizer=os.path.abspath(self._tokenizer_folder),
+            seq_len=self._seq_len,
+            held_out=config.held_out,
+            held_out_from=config.held_out_from,
+            ranks=self.batch_size // self._count,
+            rows=self._count,
+        )
+        self._log = SampleLog(folder, job)
+
+    def log_step(self, step: int) -> None:
+        """Record the batches since the last call as those of ``step``."""
+        if self._log is not None:
+            self._log.add(step, self._unlogged)
+            self._unlogged = []
+
+    def close_log(self) -> None:
+        if self._log is not None:
+            self._log.close()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the stream positions (as JSON, since their number varies) and order settings. Equal on all ranks."""
