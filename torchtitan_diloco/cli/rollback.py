@@ -102,9 +102,14 @@ def _loss_of(target: RollbackTarget, run: Run) -> str:
 
 def describe(history: RollbackHistory, run: Run) -> str:
     """Format the output of --list."""
-    lines = [f"{'step':>10} {'next slot':>10} {'merged tokens':>18}  {'held-out loss':<18}  kept as"]
+    has_losses = any(one.held_out.last() for one in run.summaries().values())
+
+    def cell(text: str) -> str:
+        return f"{text:<18}  " if has_losses else ""
+
+    lines = [f"{'step':>10} {'next slot':>10} {'merged tokens':>18}  {cell('held-out loss')}kept as"]
     lines += [
-        f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {_loss_of(one, run):<18}  {one.kept_as}"
+        f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {cell(_loss_of(one, run))}{one.kept_as}"
         for one in history.targets
     ]
     if not history.targets:
