@@ -2,23 +2,32 @@
 
 import signal
 import tomllib
+from collections import Counter
 from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import tomli_w
 
 from harness.hub_islands import RUN
 from harness.real_run import CONFIG, HandStarted
+from tests.helpers.documents import EOS
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
+from tests.helpers.token_files import write_tokens
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.cli.sources import SourceOptions
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.data.reading.source_weights import training_sequences
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.outer.history.stages import mean_share
+from torchtitan_diloco.workflows.plan.shares import planned_mixtures
 
 BATCH = 8
 STEP = BATCH * 64  # tokens
@@ -83,19 +92,40 @@ def settings_in(root: Path) -> dict[str, Any]:
         text = root / f"{name}.txt"
         text.write_text("\n\n".join(f"The {name} had {n} sons. " * 40 for n in range(2500)))
         prepare([text], "bundled:bpe2048", 64, root / name)
+    settings = run_settings()
+    settings["data"]["sources"] = [
+        {"path": str(root / name), "weight": weight} for name, weight in FIRST.items()
+    ]
+    settings["stages"] = [SECOND]
+    return settings
+
+
+def run_settings() -> dict[str, Any]:
     settings = tomllib.loads(CONFIG)
     settings["job"]["name"] = RUN
     settings["model"] |= {"n_layers": 1, "dim": 32, "n_heads": 2, "n_kv_heads": 2, "ffn_dim": 64}
-    sources = [{"path": str(root / name), "weight": weight} for name, weight in FIRST.items()]
-    settings["data"] = {"assignment": "elastic", "sources": sources}
+    settings["data"] = {"assignment": "elastic"}
     settings["training"] |= {"local_batch_size": BATCH, "steps": 1000, "tokens": 10**8}
     settings["semi_sync"] |= {"num_islands": 1, "sync_every": 6, "fragments": 2, "overlap": 1}
     settings["milestones"] = {"interval": 20, "keep": 0}
     settings["checkpoint"]["interval"] = 20
     settings["lighthouse"]["heartbeat_timeout_s"] = 15.0
     settings["debug"]["pace_step_seconds"] = 0.15
-    settings["stages"] = [SECOND]
     return settings
+
+
+def connect(path: str, root: Path, stack: ExitStack, settings: dict[str, Any]) -> HubProcess | None:
+    """Start a hub or a Lighthouse, and put it in the settings."""
+    if path == "lighthouse":
+        lighthouse = stack.enter_context(LighthouseProcess(root, heartbeat_s=15.0))
+        settings["lighthouse"] |= {"address": lighthouse.address, "overtake": True}
+        return None
+    hub = HubProcess(root, "--milestones.interval=20", "--milestones.keep=0", heartbeat_timeout_s=15.0)
+    stack.callback(hub.kill)
+    hub.start()
+    settings["transport"] = {"kind": "hub", "urls": [hub.url]}
+    settings["semi_sync"]["method"] = "decoupled"
+    return hub
 
 
 @pytest.mark.timeout(1500)
@@ -103,17 +133,7 @@ def settings_in(root: Path) -> dict[str, Any]:
 def test_two_sites_finish_three_stages(path, tmp_path, capsys):
     settings = settings_in(tmp_path)
     with ExitStack() as stack:
-        if path == "hub":
-            hub = HubProcess(
-                tmp_path, "--milestones.interval=20", "--milestones.keep=0", heartbeat_timeout_s=15.0
-            )
-            stack.callback(hub.kill)
-            hub.start()
-            settings["transport"] = {"kind": "hub", "urls": [hub.url]}
-            settings["semi_sync"]["method"] = "decoupled"
-        else:
-            lighthouse = stack.enter_context(LighthouseProcess(tmp_path, heartbeat_s=15.0))
-            settings["lighthouse"] |= {"address": lighthouse.address, "overtake": True}
+        hub = connect(path, tmp_path, stack, settings)
         sites = Sites(tmp_path, stack, settings)
         sites.write(0)
         sites.write(1)
@@ -184,3 +204,70 @@ def test_two_sites_finish_three_stages(path, tmp_path, capsys):
         total = sum(mixture.consumed.values())
         shares = {name: mixture.consumed.get(name, 0) / total for name in weights}
         assert shares == pytest.approx(weights, abs=0.02)
+
+
+LANGUAGES = 150
+MAX_EPOCHS = 2
+
+
+def language_settings(root: Path, settings: dict[str, Any]) -> dict[str, int]:
+    """Give the run sources whose sizes follow Zipf's law, and return their sequences by name."""
+    sizes = {f"l{rank}": 12 + 12000 // rank**2 + 1500 // rank for rank in range(1, LANGUAGES + 1)}
+    for seed, (name, size) in enumerate(sizes.items()):
+        ids = np.random.default_rng(seed).integers(3, 99, (size, 63))
+        write_tokens(root / name / "train" / "text", [[*row, EOS] for row in ids.tolist()] + [[EOS]])
+    sources = [{"path": str(root / name / "train"), "name": name} for name in sizes]
+    settings["data"] |= {"sources": sources, "temperature": 5, "max_epochs": MAX_EPOCHS, "held_out": 0.01}
+    return sizes
+
+
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("path", ["hub", "lighthouse"])
+def test_two_sites_give_150_sources_their_planned_samples(path, tmp_path):
+    settings = run_settings()
+    sizes = language_settings(tmp_path, settings)
+    budget = 16000 * 64
+    settings["training"] |= {"tokens": budget, "local_batch_size": 32}
+    settings["semi_sync"] |= {"num_islands": 2, "sync_every": 4}
+    settings["validation"] = {"enable": True, "freq": 80, "sequences": LANGUAGES}
+    settings["stages"] = [
+        {"at_tokens": budget // 4, "weights": {"l2": 9, "l9": 0}},
+        {"at_tokens": budget // 2, "batch_scale": 2},
+    ]
+    with ExitStack() as stack:
+        hub = connect(path, tmp_path, stack, settings)
+        settings["lighthouse"].pop("overtake", None)
+        sites = Sites(tmp_path, stack, settings)
+        file = sites.write(0)
+        sites.write(1)
+        sites.start(0)
+        sites.start(1)
+        sites.await_tokens(0, budget * 3 // 10)
+        holder = tmp_path / RUN if hub else sites.jobs[0].path
+        step = min(int(folder.name.removeprefix("step-")) for folder in holder.rglob("milestones/step-*"))
+        sites.command(0, "rollback", hub.url if hub else str(holder), "--list")
+        sites.command(0, "rollback", hub.url if hub else str(holder), f"--step={step}")
+        sites.jobs[0].until(lambda: sites.jobs[0].events(0, "rewind"), WAIT_S)
+        sites.await_tokens(0, budget * 55 // 100)
+        sites.reach_walltime(1)
+        sites.start(1)
+        assert [job.end(WAIT_S) for job in sites.jobs.values()] == [0, 0]
+        sites.command(0, "validate", "run.toml")
+        watched = SourceOptions().open(hub.url)() if hub else read_folders(sites.jobs[0].path)
+    assert len(run_status(watched)["sources"]) == LANGUAGES
+
+    for site, job in sites.jobs.items():
+        assert problems(job.events(site)) == []
+        assert {event["tokens"] for event in job.events(site, "inner")} <= {32 * 64, 64 * 64}
+    assert sites.jobs[0].events(0, "inner")[-1]["tokens"] == 64 * 64
+    report = audit_run([job.path for job in sites.jobs.values()])
+    assert report.problems == []
+    consumed = sum((Counter(each.consumed) for each in report.mixtures), Counter())
+    parts = planned_mixtures(load_config(file).config)
+    errors = {}
+    for name, size in sizes.items():
+        assert consumed[name] <= MAX_EPOCHS * training_sequences(size, 0.01), name
+        planned = mean_share(parts, name) * budget / 64
+        errors[name] = (round(consumed[name] - planned, 1), round(planned))
+    print("SCRATCH", consumed.total(), errors)
+    assert {name: each for name, each in errors.items() if abs(each[0]) > max(2, 0.02 * each[1])} == {}

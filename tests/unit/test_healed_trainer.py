@@ -9,9 +9,8 @@ import pytest
 import torch
 
 from tests.helpers import islands, tiny
-from torchtitan_diloco.exchange.memory import MemoryTransport
-from torchtitan_diloco.exchange.transport import Heal, Hello, Joined
-from torchtitan_diloco.outer.merge.weighted_mean import Merged
+from tests.helpers.healing import EVERY, HEALED_AT, FromAnother
+from torchtitan_diloco.exchange.transport import Hello, Joined
 from torchtitan_diloco.outer.optim.schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
@@ -20,20 +19,7 @@ from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
-EVERY, STEPS, HEALED_AT, STOPPED_AT = 4, 16, 9, 8
-
-
-@dataclass(slots=True, eq=False)
-class FromAnother(MemoryTransport):
-    """Whoever joins finds a run that is at step 9, and takes its state."""
-
-    def join(self, hello: Hello, state: OuterState) -> Joined:
-        MemoryTransport.join(self, hello, state)
-        for slot in range(HEALED_AT // EVERY):
-            moved = Merged.of(torch.full((state.fragments[0].numel,), 0.125))
-            state.commit(slot, 0, state.outer_step(0, slot)(moved), [7], 1000, {}, {7: {}})
-        self.publish(state)
-        return Joined(HEALED_AT, (Heal(7, 1, 0.0, state.states[0].version),), (0, 7))
+STEPS, STOPPED_AT = 16, 8
 
 
 @dataclass

@@ -2,11 +2,12 @@
 
 import math
 import os
-from collections import Counter, defaultdict
+import re
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import tyro
 from rich.console import Group
@@ -30,17 +31,8 @@ BRIEF = (
     "method",
 )  # fmt: skip
 """The columns for the terminal, the most important first. The files have all of them."""
-COMPARED = (
-    "model.",
-    "data.",
-    "training.",
-    "optimizer.",
-    "lr_scheduler.",
-    "loss.",
-    "semi_sync.",
-    "debug.seed",
-)
-"""The settings that shape a model. Reports are passed around, so they leave out addresses and commands."""
+PUBLIC = ("model.", "data.", "stages[", "training.", "optimizer.", "lr_scheduler.", "loss.", "semi_sync.")
+"""The sections whose text a report shows. Reports are passed around, and other text may be an address or a command."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -111,22 +103,41 @@ def main(argv: list[str]) -> int:
 
 def differing_settings(runs: dict[str, Run]) -> Table:
     """Return the settings that differ between the runs whose folders have a config.toml, with a column for each run."""
-    from torchtitan_diloco.config import resolved
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.config.schema.fields import items
 
-    values: dict[str, dict[str, str]] = defaultdict(dict)
-    columns = [Column("", "setting")]
-    for source, run in runs.items():
+    settings: dict[str, dict[str, Any]] = {}
+    for source in runs:
         with suppress(UserError):
             config = load_config(RunPaths(run_folders(Path(source))[0]).config, needs_plugins=False).config
-            columns.append(Column(source, run.name))
-            for key, value in items(config):
-                if key.startswith(COMPARED):
-                    values[key][source] = printable(resolved.shown(value))
-    blank = dict.fromkeys(runs)
-    rows = [blank | row | {"": key} for key, row in values.items() if len(set(row.values())) > 1]
+            settings[source] = {key: value for key, value in items(config) if key != "job.name"}
+    rows = []
+    for key in dict.fromkeys(key for each in settings.values() for key in each):
+        values = [each.get(key) for each in settings.values()]
+        if any(value != values[0] for value in values):
+            rows.append({"": key} | dict(zip(settings, _cells(key, values), strict=True)))
+    columns = [Column("", "setting"), *(Column(source, runs[source].name) for source in settings)]
     return Table("Settings that differ", columns, rows)
+
+
+def _cells(key: str, values: list[Any]) -> list[str | None]:
+    """Format a setting's values. Hidden ones get numbers, which tell the equal ones."""
+    from torchtitan_diloco.config import resolved
+    from torchtitan_diloco.config.schema.fields import keys
+
+    name = re.sub(r"^islands\[\d+]\.", "", key)
+    is_public = name.startswith(PUBLIC) or (name in keys() and keys()[name].base == "choice")
+    hidden: list[Any] = []
+    cells: list[str | None] = []
+    for value in values:
+        if value is None:
+            cells.append(None)
+        elif is_public or isinstance(value, int | float) or not value:
+            cells.append(resolved.shown(value))
+        else:
+            hidden += [value] * (value not in hidden)
+            cells.append(f"(hidden value {hidden.index(value) + 1})")
+    return cells
 
 
 def read_runs(options: Report) -> dict[str, Run]:

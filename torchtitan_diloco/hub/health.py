@@ -177,7 +177,7 @@ class HubHealth:
         outage = Outage(before.at, max(0.0, now() - before.at))
         if before.running:
             self._crashes = [*before.crashes, outage][-POINTS:]
-        elif stored:
+        elif stored and not stored.is_done:
             self._pauses = [*before.pauses, outage][-POINTS:]
         self._returned_at = now() if before.running else None
         self._merged_at = None if before.merge_age_s is None else before.at - before.merge_age_s
@@ -201,7 +201,9 @@ class HubHealth:
         alerts = {kind: text for kind, text in self._alerts.items() if running or kind not in WHILE_RUNNING}
         if self.thread_failure:  # not in ``check``, whose task may be the one that has failed
             alerts["thread"] = f"{PREFIX}{self.thread_failure}; see its log, and restart it"
-        return HubReport(now, running, alerts, age_s, self._crashes, __version__, self._pauses)
+        return HubReport(
+            now, running, alerts, age_s, self._crashes, __version__, self._pauses, self._run.is_done
+        )
 
     def note_delay(self, seconds: float) -> None:
         """Record an outage if the event loop has just run a timer so late that the hub must have been frozen."""

@@ -4,6 +4,7 @@ import pytest
 
 from harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.cli.report import differing_settings
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.dashboard import RunCharts
@@ -104,3 +105,18 @@ def test_only_a_pretrained_model_can_overfit_from_its_first_step(tmp_path, first
     log = EventLog().start().join().train(1, loss=first).event("validation", loss=first)
     log.train(40, loss=training).event("validation", loss=last).event("end").write(tmp_path)
     assert [word for word in ("overfits", "diverged") if word in alerts(tmp_path)] == [verdict]
+
+
+def test_a_report_compares_every_setting_and_hides_addresses(tmp_path):
+    run = 'training.tokens = 1000\ndata.sources = [{ path = "web" }]\n'
+    other = (
+        'stages = [{ at_tokens = 543, lr_scale = 0.5 }]\ncheckpoint.interval = 77\nslurm.account = "secret"'
+    )
+    for name, text in (("a", run), ("b", run + other)):
+        mixed().write(tmp_path / name)
+        (tmp_path / name / "config.toml").write_text(text)
+    table = differing_settings({str(tmp_path / name): read_folders(tmp_path / name) for name in "ab"})
+    cells = {row[""]: [column.cell(row) for column in table.columns[1:]] for row in table.rows}
+    assert cells["stages[0].at_tokens"] == ["-", "543"]
+    assert cells["checkpoint.interval"][1] == "77"
+    assert cells["slurm.account"][1] == "(hidden value 1)"

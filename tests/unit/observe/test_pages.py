@@ -5,13 +5,16 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import httpx
 import pytest
 
 from harness.event_logs import EventLog
 from tests.helpers.browser import Browser
+from tests.helpers.languages import FORGOTTEN, NAMES, multilingual
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.observe.views.sources import SHOWN_SOURCES
 
 pytestmark = pytest.mark.ci
 
@@ -90,5 +93,55 @@ def test_the_dashboard_needs_the_token_updates_and_shows_an_outage(browser, tmp_
             server.send_signal(signal.SIGINT)
             assert (server.communicate()[0], server.returncode) == ("", 0)
             browser.until("document.querySelector('#connection').textContent.startsWith('No update for')")
+        finally:
+            server.kill()
+
+
+@pytest.mark.parametrize("width", [360, 1400])
+def test_the_dashboard_of_a_hundred_languages(tmp_path, width):
+    run, token = tmp_path / "run", tmp_path / "token"
+    log = multilingual(EventLog(t=time.time() - 62).start().join())
+    log.write(run)
+    EventLog(1, t=time.time() - 10).start().join().train(5).event("error", message="killed").write(run)
+    token.touch(0o600)
+    token.write_text(TOKEN)
+    command = [sys.executable, "-m", "torchtitan_diloco", "status", run, "--serve", "--bind", "127.0.0.1:0"]
+    command += ["--token-file", token, "--interval", "0.5"]
+    with Browser() as browser, subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            url = server.stdout.readline().split()[-1]
+            browser.emulate(width, 800, is_phone=width < 600)
+            browser.open(url.replace("//", f"//reader:{TOKEN}@"))
+            current, later, held_out, worse = browser.texts("#notes li")
+            assert current == f"In stage 2, which was due at 1,000 tokens ({FORGOTTEN} = 0)."
+            assert later == "Stage 3 begins at 1,000,000 tokens (batch_scale = 2)."
+            assert held_out.endswith("at step 60 of island 0") and FORGOTTEN in worse
+            assert browser.texts("#verdict") == ["training (island 1 is down), step 60"]
+            dot = "getComputedStyle(document.querySelector('#verdict'), '::before').backgroundColor"
+            assert browser.value(dot) == "rgb(242, 177, 52)"
+
+            sources = "[...document.querySelectorAll('section')].find(each => each.querySelectorAll('button').length > 150)"
+            curves = f"{sources}.querySelectorAll('.scatterlayer .trace').length"
+            assert browser.value(curves) == SHOWN_SOURCES
+            assert browser.texts(".long td")[0] == FORGOTTEN
+            assert len(browser.texts(".long tbody tr")) == len(NAMES)
+            assert browser.value("document.documentElement.scrollWidth") <= width
+            assert (
+                browser.value(
+                    "Math.max(...[...document.querySelectorAll('section')].map(each => each.offsetHeight))"
+                )
+                < 800
+            )
+
+            # A chosen curve and the keyboard's focus outlast an update.
+            browser.execute_script(
+                f"const entry = {sources}.querySelector('.legend').lastChild; entry.focus(); entry.click()"
+            )
+            log.train(7).write(run)
+            browser.until("document.querySelectorAll('td')[3].textContent === '67'")
+            browser.until(f"{curves} === {SHOWN_SOURCES + 1}")
+            assert browser.value("document.activeElement.textContent") == NAMES[-2]
+            assert browser.errors() == []
+            browser.save_page(Path(f"/tmp/lang_{width}.png"))  # SCRATCH
         finally:
             server.kill()

@@ -99,3 +99,12 @@ def test_the_charts_mark_a_stage_where_it_began_until_a_rollback(tmp_path):
     log.step = 5
     log.event("rewind", generation=1, to=5).write(tmp_path)
     assert not any(stage_marks(dashboard(read(tmp_path, log.t))).values())
+
+
+def test_the_time_after_a_finished_run_is_no_outage_of_the_hub(tmp_path, monkeypatch):
+    run = a_hub().run
+    monkeypatch.setattr(type(run), "is_done", True)
+    clock = Clock()
+    HubHealth(run, tmp_path, "", clock).check(running=False)
+    clock.t = 500
+    assert HubHealth(run, tmp_path, "", clock).report().pauses == []

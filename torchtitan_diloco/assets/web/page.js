@@ -120,7 +120,12 @@ function drawLegend(chart) {
     };
     return entry;
   });
-  chart.nextElementSibling.replaceChildren(...entries);
+  const legend = chart.nextElementSibling;
+  const { scrollTop } = legend;
+  const focused = legend.contains(document.activeElement) && document.activeElement.textContent;
+  legend.replaceChildren(...entries);
+  entries.find((entry) => entry.textContent === focused)?.focus({ preventScroll: true });
+  legend.scrollTop = scrollTop;
 }
 
 async function drawChart(chart, source) {
@@ -155,7 +160,8 @@ function placeSections(panels) {
   return main.children;
 }
 
-function drawVerdict({ state, text, progress }) {
+function drawVerdict({ state, reason, text, progress }) {
+  select("#verdict").classList.toggle("weakened", state === "training" && Boolean(reason));
   Object.assign(select("#verdict"), { hidden: false, textContent: text }).dataset.state = state;
   Object.assign(select("progress"), { hidden: progress === null, value: progress ?? 0 });
 }
@@ -163,6 +169,7 @@ function drawVerdict({ state, text, progress }) {
 async function draw(content) {
   document.title = select("h1").textContent = content.title;
   select("#subtitle").textContent = content.subtitle;
+  select("#notes").replaceChildren(...(content.notes ?? []).map((text) => element("li", text)));
   if (content.verdict) drawVerdict(content.verdict);
   // The first `content.alerts` warnings are active alerts. The others go below the first table.
   const alerts = content.warnings.slice(0, content.alerts ?? 0);
@@ -180,7 +187,9 @@ async function draw(content) {
 }
 
 async function refresh() {
-  const response = await fetch("dashboard.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  // A browser refuses a relative address if the page's own has a login in it.
+  const address = new URL("dashboard.json", location.origin + location.pathname);
+  const response = await fetch(address, { signal: AbortSignal.timeout(TIMEOUT_MS) });
   if (!response.ok) throw new Error(await response.text());
   await draw(await response.json());
 }

@@ -474,6 +474,7 @@ class HubReport(Struct):
         running: False once the hub has shut down cleanly.
         alerts: The current messages, by kind.
         pauses: The outages other than ``crashes``, in which the hub was shut down or frozen.
+        is_done: Whether the run had ended, so that no island missed the hub afterwards.
     """
 
     at: float
@@ -483,6 +484,7 @@ class HubReport(Struct):
     crashes: list[Outage] = []
     package_version: str = UNVERSIONED
     pauses: list[Outage] = []
+    is_done: bool = False
 
 
 class HubState(Struct):

@@ -41,11 +41,13 @@ from torchtitan_diloco.observe.views.status import (
     headline,
     island_notes,
     remarks,
+    run_notes,
     run_status,
     status_table,
     timeline_of,
     token_table,
 )
+from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.util.units import duration
 
 STATE_COLORS = {
@@ -85,7 +87,11 @@ def dashboard(run: Run) -> Json:
     ]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
     page = page_content(run.name, headline(status, with_progress=False), [*alerts, *remarks(status)], panels)
-    return page | {"alerts": len(alerts), "verdict": status["verdict"]}
+    return page | {
+        "alerts": len(alerts),
+        "notes": list(map(printable, run_notes(status))),
+        "verdict": status["verdict"],
+    }
 
 
 class RunCharts:

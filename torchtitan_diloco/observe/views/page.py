@@ -56,14 +56,26 @@ def stems(name: str, index: int, tops: Sequence[Mark], bases: Sequence[float]) -
     }
 
 
-def stage_marks(places: Mapping[int, float], index: int | None = None) -> list[Json]:
-    """Build the ``shapes`` of a layout that mark each stage, by number, at its x, in the color of curve ``index``."""
+def stage_marks(
+    places: Mapping[int, float], index: int | None = None, wording: str = "stage {}"
+) -> list[Json]:
+    """Build the ``shapes`` of a layout that mark each stage, by number, at its x.
+
+    The marks of curve ``index`` have its color, and their labels have a line of their own.
+    """
     color = GREY if index is None else PALETTE[index % len(PALETTE)]
     line = {"color": color, "width": 1, "dash": "dash"}
     across = {"type": "line", "line": line, "yref": "paper", "y0": 0, "y1": 1}
-    beside = {"textposition": "end", "textangle": 0, "xanchor": "left", "yanchor": "top"}
+    beside = {
+        "textposition": "end",
+        "textangle": 0,
+        "xanchor": "left",
+        "yanchor": "top",
+        "font": {"color": color},
+    }
+    above = "\u00a0<br>" * (index or 0)
     return [
-        across | {"x0": x, "x1": x, "label": beside | {"text": f"stage {number}"}}
+        across | {"x0": x, "x1": x, "label": beside | {"text": above + wording.format(number)}}
         for number, x in places.items()
     ]
 

@@ -12,7 +12,7 @@ LATEST_MILESTONES = 3
 
 
 def score(value: float) -> str:
-    return f"{value:.4f}" if abs(value) < 1000 else f"{value:.4g}"
+    return f"{value:.4f}" if not value or 0.001 <= abs(value) < 1000 else f"{value:.4g}"
 
 
 COLUMNS = (
@@ -63,7 +63,10 @@ def score_charts(runs: Sequence[Run]) -> Iterator[Json]:
 
     names = list(dict.fromkeys(name for one in scored for name in one.scores))
     stages = [
-        mark for index, run in enumerate(runs) if has_tokens for mark in stage_marks(_thresholds(run), index)
+        mark
+        for index, run in enumerate(runs)
+        if has_tokens
+        for mark in stage_marks(_thresholds(run), index, "stage {} due")
     ]
     for name in names[:MOST_CHARTS]:
         lines = [line_trace(run.name, index, marks(run, name)) for index, run in enumerate(runs)]

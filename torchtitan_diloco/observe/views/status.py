@@ -1,7 +1,7 @@
 """A run's status: its verdict and the current figures of each island, as JSON, as text and as Prometheus metrics."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
@@ -250,7 +250,7 @@ def _activity(run: Run) -> tuple[str, str]:
     states = {island: state_of(report) for island, report in run.islands.items()}
     found = set(states.values())
     if "training" in found:
-        return TRAINING, ""
+        return TRAINING, _missing_islands(run, states)
     if found & {"starting", "healing"}:
         return WAITING, "starting" if "starting" in found else "loading the model"
     if "waiting" in found:
@@ -262,6 +262,20 @@ def _activity(run: Run) -> tuple[str, str]:
     if _has_unseen_islands(run):
         return WAITING, "not running here"
     return WAITING, "paused" if run.summaries() and not unpaused else "no island is running"
+
+
+def _missing_islands(run: Run, states: Mapping[int, str]) -> str:
+    """Name the islands that should be training and are not. An alert follows only if they do not restart in time."""
+    missing = [
+        island
+        for island, report in run.islands.items()
+        if states[island] in ("down", "silent")
+        and job_ended_at(report) is None
+        and not report.summary.is_chain_stopped
+    ]
+    if len(missing) > 1:
+        return f"{len(missing)} islands are down or silent"
+    return "".join(f"island {island} is {states[island]}" for island in missing)
 
 
 def warnings_of(run: Run) -> list[str]:

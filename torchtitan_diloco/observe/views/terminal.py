@@ -17,6 +17,7 @@ from torchtitan_diloco.observe.views.sources import source_table
 from torchtitan_diloco.observe.views.status import (
     FINISHED,
     NEEDS_ATTENTION,
+    TRAINING,
     headline,
     island_notes,
     remarks,
@@ -64,8 +65,9 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
     totals = [headline(status)] if details else wrap(headline(status, with_progress=False), min(width, WIDTH))
     notes = [*totals, *run_notes(status), *island_notes(status)]
+    color = "yellow" if verdict["state"] == TRAINING and verdict["reason"] else STYLES[verdict["state"]]
     return Group(
-        Text(printable(f"{status['run']}: {verdict['text']}"), f"bold {STYLES[verdict['state']]}"),
+        Text(printable(f"{status['run']}: {verdict['text']}"), f"bold {color}"),
         *(_all_tables(status, width) if details else _brief_tables(status, width)),
         "",
         *(Text(printable(note)) for note in notes),
