@@ -10,7 +10,7 @@ from torchtitan_diloco.config.schema.diloco import DataSource, StageTable
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.validation.errors import Broken
-from torchtitan_diloco.outer.history.amendments import SYNC_EVERY
+from torchtitan_diloco.outer.history.amendments import STAGE_SETTINGS, SYNC_EVERY
 from torchtitan_diloco.outer.history.in_effect import require_exchange
 from torchtitan_diloco.outer.history.stages import NAMED_SOURCES, Plan, PlannedStage
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
@@ -139,7 +139,7 @@ def broken_stages(config: RunConfig) -> Iterator[Broken]:
         earlier = table.at_tokens
         if not (table.weights or table.lr_scale or table.sync_every or table.batch_scale):
             yield (
-                (threshold,),
+                (threshold, *(f"stages[{i}].{key}" for key in STAGE_SETTINGS)),
                 "begins a stage that changes nothing; give it weights, lr_scale, sync_every or batch_scale",
             )
         for message in _wrong_weights(table, stage_names(config.data.sources), kept):
