@@ -46,6 +46,7 @@ def write_file(ranks: int) -> None:
     """Write the recipe, changed only as this module's docstring says."""
     tables = tomllib.loads(RECIPE.read_text())
     del tables["islands"], tables["milestones"], tables["stages"]
+    del tables["data"]["temperature"], tables["data"]["max_epochs"]
     for name in ("compile", "validation", "checkpoint"):
         tables[name] = {"enable": False}
     tables["model"] |= MODEL | {"hf_assets_path": "bundled:bpe2048", "vocab_size": 2048}

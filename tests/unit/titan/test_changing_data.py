@@ -114,12 +114,12 @@ def test_a_retired_source_needs_no_files(run, assignment):
     assert score(run) == pytest.approx(validations(run)[12], rel=1e-3)
 
 
-def test_validation_and_eval_weigh_the_sources_as_training_does(run):
+def test_validation_and_eval_keep_the_files_weights_through_an_amendment(run):
     (run / "island-0").mkdir()
     ask(run / "island-0", "1", {WEIGHTS: [7, 1]})
     train(run, 8, news=3)
     first, *_, last = events(run / "island-0", "validation")
-    for event, share in ((first, 1 / 4), (last, 7 / 8)):
+    for event in (first, last):
         web, news = (event["sources"][name]["loss"] for name in ("web", "news"))
-        assert event["loss"] == pytest.approx(share * web + (1 - share) * news)
+        assert event["loss"] == pytest.approx((web + 3 * news) / 4)
     assert score(run) == pytest.approx(last["loss"], rel=1e-5)
