@@ -29,6 +29,7 @@ from torchtitan_diloco.outer.history.in_effect import (
     changes_of,
     describe_request,
     describe_value,
+    mixture_at,
     repairs,
     requests_of,
     settings_in_effect,
@@ -110,6 +111,7 @@ class LiveConfig:
         self._acknowledged: set[str] = set()  # adopted by any history that this job has followed
         self._reported_stages: list[dict[str, Any]] | None = None
         self._forecasts: dict[int, Plan] = {}  # by the inherited tokens, until `agreed` changes
+        self._weights: dict[str, dict[str, float]] = {}  # likewise, by `mixture_at`
 
     @property
     def _plan(self) -> Plan:
@@ -286,16 +288,22 @@ class LiveConfig:
         """Take a checkpoint's amendments, which were reported when they were adopted."""
         if agreed != self.agreed:
             self._forecasts = {}
+            self._weights = {}
         self.agreed = agreed
         self._acknowledged.update(amendment.id for amendment in agreed)
 
     def weights(self, slot: int) -> dict[str, float]:
         """Return the amended mixture weights, by source."""
-        return by_run_name(settings_in_effect({}, self.agreed, slot)[WEIGHTS], self._run_names)
+        name = mixture_at(self.agreed, slot)
+        if name not in self._weights:  # every step asks, and a run may have hundreds of sources
+            self._weights[name] = by_run_name(
+                settings_in_effect({}, self.agreed, slot)[WEIGHTS], self._run_names
+            )
+        return self._weights[name]
 
     def lr_scale(self, slot: int) -> float:
         """Return the factor on the inner learning rate for the steps that lead up to ``slot``."""
-        return float(settings_in_effect({}, self.agreed, slot)[LR_SCALE])
+        return float(at(self.agreed, LR_SCALE, 1.0, slot))
 
     def batch_scale(self, slot: int) -> int:
         """Return the factor on the gradient accumulation steps for the steps that lead up to ``slot``."""

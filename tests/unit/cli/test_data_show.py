@@ -24,7 +24,12 @@ Given = dict[int, list[list[list[int]]]]
 
 
 def write_run(run: Path, assignment: str, more: str = "") -> Path:
-    file = held_out_run.write_run(run, semi_sync="sync_every = 4, fragments = 1, overlap = 0") / "config.toml"
+    file = (
+        held_out_run.write_run(
+            run, semi_sync="sync_every = 4, fragments = 1, overlap = 0, outer.adaptive = false"
+        )
+        / "config.toml"
+    )
     held_out_run.add_source(run)
     (run / "verses.txt").write_text("\n\n".join(f"Sing {ALARM} {i} times." for i in range(40)))
     text = file.read_text().replace("data = {", f'data = {{assignment = "{assignment}", ')

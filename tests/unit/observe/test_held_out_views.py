@@ -63,7 +63,7 @@ def test_the_curves_reach_the_hub_in_a_small_report_and_follow_a_rollback_and_a_
     assert len(sent) < 80_000
 
     def steps(summary: Summary) -> list[int]:
-        return [each.step for each in validations_of(Run("run", {0: IslandReport(summary)}))]
+        return [each.step for each in validations_of(Run("run", {0: IslandReport(summary)}), {0: 0.0})]
 
     kept = steps(msgspec.json.decode(sent, type=Summary))
     assert len(kept) >= 13 and kept[-1] == 2000

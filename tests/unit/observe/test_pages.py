@@ -5,7 +5,6 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import httpx
 import pytest
@@ -142,6 +141,5 @@ def test_the_dashboard_of_a_hundred_languages(tmp_path, width):
             browser.until(f"{curves} === {SHOWN_SOURCES + 1}")
             assert browser.value("document.activeElement.textContent") == NAMES[-2]
             assert browser.errors() == []
-            browser.save_page(Path(f"/tmp/lang_{width}.png"))  # SCRATCH
         finally:
             server.kill()

@@ -251,7 +251,7 @@ def _loss_by(xs: Sequence[float], points: Sequence[Point], texts: Sequence[str])
 
 
 def _source_curves(one: Progress) -> Iterator[Row]:
-    validations = validations_of(one.run)
+    validations = validations_of(one.run, one.starts)
     for validation, point in zip(validations, one.at([each.t for each in validations]), strict=True):
         place = {"run": one.run.name, "step": validation.step, "wall_s": point.wall_s, "tokens": point.tokens}
         yield from (place | {"source": name, "loss": value} for name, value in validation.losses.items())

@@ -35,7 +35,8 @@ from torchtitan_diloco.observe.views.page import (
     trace_fields,
 )
 from torchtitan_diloco.observe.views.scores import score_charts, score_table
-from torchtitan_diloco.observe.views.sources import source_charts, source_table
+from torchtitan_diloco.observe.views.source_chart import source_charts
+from torchtitan_diloco.observe.views.sources import source_table
 from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import (
     headline,

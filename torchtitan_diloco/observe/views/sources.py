@@ -2,14 +2,12 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
 from torchtitan_diloco.observe.scores import mean_loss
 from torchtitan_diloco.observe.summary.model import Run, Summary
-from torchtitan_diloco.observe.views.curves import describe_held_out, start_times
-from torchtitan_diloco.observe.views.page import Json, axis, chart, line_trace
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss
 
 TITLE = "Held-out loss by source"
@@ -36,12 +34,13 @@ class Validation(NamedTuple):
     losses: dict[str, float]
 
 
-def validations_of(run: Run) -> list[Validation]:
-    """Return the run's validations in order. Those of several islands at the same step and slot are averaged."""
-    summaries = {i: one for i, one in run.summaries().items() if one.source_names}
-    starts = start_times(run.summaries()) if summaries else {}
+def validations_of(run: Run, starts: Mapping[int, float]) -> list[Validation]:
+    """Return the run's validations in order. Those of several islands at the same step and slot are averaged.
+
+    ``starts`` has the ``curves.start_times``.
+    """
     groups: dict[tuple[int, int | None], list[Validation]] = defaultdict(list)
-    for island, summary in summaries.items():
+    for island, summary in run.summaries().items():
         for point in summary.source_losses.all():
             finite = {
                 name: value for name, value in summary.losses_by_source(point).items() if value is not None
@@ -67,7 +66,7 @@ def source_rows(run: Run) -> list[Row]:
         if last := summary.held_out.last():
             for name in summary.held_out_sources:
                 latest[name][last.step].append(summary)
-    history = validations_of(run)
+    history = validations_of(run, dict.fromkeys(run.islands, 0.0))  # their times do not matter here
     rows = []
     for name, by_step in latest.items():
         step = max(by_step)
@@ -114,26 +113,3 @@ def worse_sources(status: Row) -> Iterator[str]:
         named = ", ".join(f"{row['source']} +{row['above_best']:.3f}" for row in worse[:NAMED_SOURCES])
         most = ", most of all" if len(worse) > NAMED_SOURCES else ":"
         yield f"the held-out loss is above its best on {len(worse)} of {len(rows)} sources{most} {named}"
-
-
-def source_charts(
-    run: Run, title: str, tokens_at: Callable[[list[float]], Sequence[float]], stages: list[Json]
-) -> Iterator[Json]:
-    """Yield a chart with each source's curve, if the run has several. ``tokens_at`` converts the validations' times."""
-    history = validations_of(run)
-    trained = [each for each in history if each.step > 1]
-    shown = trained if len(trained) > 1 else history  # the untrained loss would flatten the scale
-    if not shown:
-        return
-    points = list(zip(tokens_at([each.t for each in shown]), shown, strict=True))
-    ranked = [row["source"] for row in source_rows(run)]
-    lines = []
-    for index, name in enumerate(dict.fromkeys([*ranked, *(name for each in shown for name in each.losses)])):
-        values = [(x, each.step, each.losses.get(name)) for x, each in points]
-        marks = [(x, value, describe_held_out(step, value)) for x, step, value in values]
-        lines.append(line_trace(name, index, marks) | {"visible": index < SHOWN_SOURCES})
-    x = axis("tokens of all islands", rangemode="tozero")
-    panel = chart(title, lines, wide=True, xaxis=x, yaxis=axis("loss"), shapes=stages, height=300)
-    if len(lines) > SHOWN_SOURCES:
-        panel["caption"] = "The sources that got worse come first. Choose any other in the legend."
-    yield panel

@@ -183,9 +183,12 @@ class LeaseHolder:
             for name, since in self._given_up.items()
             if name in leases or turn - since < self._longest
         }
+        by_source: dict[str, dict[str, int]] = {source: {} for source in self._layouts}
+        for name, end in read.items():
+            by_source.get(parse_name(name).source, {})[name] = end
         spans: dict[str, tuple[int, int]] = {}
-        for source in self._layouts:
-            spans |= self._source_spans(source, self._pool(outer, source), turn, read, avoid or {})
+        for source, own in by_source.items():
+            spans |= self._source_spans(source, self._pool(outer, source), turn, own, avoid or {})
         return spans
 
     def _own(self, outer: OuterState) -> dict[str, Lease]:

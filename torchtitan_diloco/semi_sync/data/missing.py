@@ -19,12 +19,18 @@ class SourceWatch:
         self._setup = setup
         self._live_config = live_config
         self._alert = ""
+        self._passed: object = None  # what the last check without a finding has seen
 
     def check(self, slot: int, inherited: int) -> None:
         """Call before the steps that lead up to ``slot``. ``inherited`` are the tokens that a branch has begun with."""
         if not self._setup.sources:
             return
-        missing = self._missing(self._live_config.weights(slot))
+        weights = self._live_config.weights(slot)
+        seen = self._live_config.agreed, weights, inherited
+        if seen == self._passed:
+            return
+        self._passed = None
+        missing = self._missing(weights)
         if missing and not self._is_dropped():
             message = (
                 f"it has stopped, because the run gives weight to a source that it lacks: {missing}; {REMEDY}"
@@ -39,6 +45,7 @@ class SourceWatch:
                 )
                 return
         self._report("")
+        self._passed = None if missing else seen
 
     def _is_dropped(self) -> bool:
         """Whether the user has asked here for weights without the missing sources. Only training can get them adopted."""
