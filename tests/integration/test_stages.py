@@ -26,7 +26,6 @@ from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.source_weights import training_sequences
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
-from torchtitan_diloco.outer.history.stages import mean_share
 from torchtitan_diloco.workflows.plan.shares import planned_mixtures
 
 BATCH = 8
@@ -208,14 +207,16 @@ def test_two_sites_finish_three_stages(path, tmp_path, capsys):
 
 LANGUAGES = 150
 MAX_EPOCHS = 2
+SEQ_LEN = 8
+ROWS = 128
 
 
 def language_settings(root: Path, settings: dict[str, Any]) -> dict[str, int]:
     """Give the run sources whose sizes follow Zipf's law, and return their sequences by name."""
-    sizes = {f"l{rank}": 12 + 12000 // rank**2 + 1500 // rank for rank in range(1, LANGUAGES + 1)}
+    sizes = {f"l{rank}": 200 + 60000 // rank**2 + 3000 // rank for rank in range(1, LANGUAGES + 1)}
     for seed, (name, size) in enumerate(sizes.items()):
-        ids = np.random.default_rng(seed).integers(3, 99, (size, 63))
-        write_tokens(root / name / "train" / "text", [[*row, EOS] for row in ids.tolist()] + [[EOS]])
+        ids = np.random.default_rng(seed).integers(3, 99, size * SEQ_LEN)
+        write_tokens(root / name / "train" / "text", [[*ids.tolist(), EOS]])
     sources = [{"path": str(root / name / "train"), "name": name} for name in sizes]
     settings["data"] |= {"sources": sources, "temperature": 5, "max_epochs": MAX_EPOCHS, "held_out": 0.01}
     return sizes
@@ -226,10 +227,11 @@ def language_settings(root: Path, settings: dict[str, Any]) -> dict[str, int]:
 def test_two_sites_give_150_sources_their_planned_samples(path, tmp_path):
     settings = run_settings()
     sizes = language_settings(tmp_path, settings)
-    budget = 16000 * 64
-    settings["training"] |= {"tokens": budget, "local_batch_size": 32}
-    settings["semi_sync"] |= {"num_islands": 2, "sync_every": 4}
-    settings["validation"] = {"enable": True, "freq": 80, "sequences": LANGUAGES}
+    budget = 90_000 * SEQ_LEN
+    settings["training"] |= {"tokens": budget, "local_batch_size": ROWS, "seq_len": SEQ_LEN}
+    settings["semi_sync"] |= {"num_islands": 2, "sync_every": 2}
+    settings["validation"] = {"enable": True, "freq": 100, "sequences": LANGUAGES}
+    settings["debug"]["pace_step_seconds"] = 0.05
     settings["stages"] = [
         {"at_tokens": budget // 4, "weights": {"l2": 9, "l9": 0}},
         {"at_tokens": budget // 2, "batch_scale": 2},
@@ -258,16 +260,20 @@ def test_two_sites_give_150_sources_their_planned_samples(path, tmp_path):
 
     for site, job in sites.jobs.items():
         assert problems(job.events(site)) == []
-        assert {event["tokens"] for event in job.events(site, "inner")} <= {32 * 64, 64 * 64}
-    assert sites.jobs[0].events(0, "inner")[-1]["tokens"] == 64 * 64
+        assert {event["tokens"] for event in job.events(site, "inner")} <= {
+            ROWS * SEQ_LEN,
+            2 * ROWS * SEQ_LEN,
+        }
+    assert sites.jobs[0].events(0, "inner")[-1]["tokens"] == 2 * ROWS * SEQ_LEN
     report = audit_run([job.path for job in sites.jobs.values()])
     assert report.problems == []
     consumed = sum((Counter(each.consumed) for each in report.mixtures), Counter())
-    parts = planned_mixtures(load_config(file).config)
-    errors = {}
-    for name, size in sizes.items():
-        assert consumed[name] <= MAX_EPOCHS * training_sequences(size, 0.01), name
-        planned = mean_share(parts, name) * budget / 64
-        errors[name] = (round(consumed[name] - planned, 1), round(planned))
-    print("SCRATCH", consumed.total(), errors)
-    assert {name: each for name, each in errors.items() if abs(each[0]) > max(2, 0.02 * each[1])} == {}
+    assert consumed.total() == pytest.approx(budget / SEQ_LEN, rel=0.02)
+    # A stage begins a little after its threshold, so its shares count for the samples that it has had.
+    shares = {part.begin: part.shares for part in planned_mixtures(load_config(file).config)}
+    totals = [(shares[each.at_tokens], sum(each.consumed.values())) for each in report.mixtures]
+    planned = {name: sum(share.get(name, 0.0) * total for share, total in totals) for name in sizes}
+    assert dict(consumed) == pytest.approx(planned, rel=0.02, abs=2)
+    caps = {name: MAX_EPOCHS * training_sequences(size, 0.01) for name, size in sizes.items()}
+    assert [name for name in sizes if consumed[name] > caps[name]] == []
+    assert sum(consumed[name] > 0.9 * caps[name] for name in sizes) > LANGUAGES / 2

@@ -155,12 +155,12 @@ def test_a_temperature_samples_by_a_root_of_the_tokens():
 def test_a_cap_with_a_high_temperature_is_unimax(capsys):
     budget = ("--training.tokens", str(2000 * SEQ_LEN))
     config = load(f"{ALL}data.temperature = 1e9\ndata.max_epochs = 2", *budget)
-    small, medium = (0.99 * 2 * size - 4 for size in (100, 300))
+    small, medium = (0.98 * 2 * size - 8 for size in (100, 300))
     expected = [3 * samples / 2000 for samples in (2000 - small - medium, medium, small)]
     assert list(loader_of(config).mixture().values()) == known_weights(config) == pytest.approx(expected)
     assert dispatch(["validate", "run.toml", *budget]) == 0
     shown = "".join(capsys.readouterr())
-    assert "Source small: 9.7% of all tokens, 1.94 epochs" in shown
+    assert "Source small: 9.4% of all tokens, 1.88 epochs" in shown
     assert "cannot fill" not in shown
     dispatch(["validate", "run.toml", "--training.tokens", str(3000 * SEQ_LEN)])
     assert "cannot fill training.tokens in 2 epochs" in " ".join("".join(capsys.readouterr()).split())

@@ -10,10 +10,10 @@ from torchtitan_diloco.outer.history.stages import Plan
 
 Weights = Mapping[str, float]
 
-SPARE_SHARE = 0.01
+SPARE_SHARE = 0.02
 """The part of a source's epochs that the plan leaves unused, because a run ends a little after its budget."""
-SPARE_SAMPLES = 4
-"""Likewise, because an island reads a source only within a few samples of its share."""
+SPARE_SAMPLES = 8
+"""Likewise, because each island reads a source only within a few samples of its share in each stage."""
 
 
 class Change(NamedTuple):
