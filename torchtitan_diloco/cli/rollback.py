@@ -93,7 +93,7 @@ def _watched(options: RollbackOptions) -> Run:
 
 
 def _loss_of(target: RollbackTarget, run: Run) -> str:
-    sample = held_out_before(run, target.slot)
+    sample = held_out_before(run, target.step, target.slot)
     if sample is None:
         return "-"
     value = "not finite" if sample.value is None else loss(sample.value)

@@ -66,7 +66,7 @@ def listed(run, capsys):
     capsys.readouterr()
     assert rollback(run, "--list") == 0
     heading, *lines = (" ".join(line.split()) for line in capsys.readouterr().out.splitlines())
-    assert not lines or heading == "step next slot merged tokens kept as"
+    assert not lines or heading == "step next slot merged tokens held-out loss kept as"
     return lines
 
 
@@ -74,7 +74,7 @@ def test_the_list_counts_the_runs_steps_and_drops_the_discarded_ones(run, capsys
     assert [line.split()[0] for line in listed(run, capsys)] == ["4", "4", "8", "8", "12", "16"]
     assert rollback(run, "--to", 4) == 0
     *targets, last = listed(run, capsys)
-    assert targets == ["4 1 100 checkpoint of island 0", "4 1 100 checkpoint of island 1"]
+    assert targets == ["4 1 100 9.0000 checkpoint of island 0", "4 1 100 9.0000 checkpoint of island 1"]
     assert last.startswith("rolled back to step 4 on ")
     assert rollback(run, "--to", 8) == 2 and "can return to steps 4" in capsys.readouterr().err
 

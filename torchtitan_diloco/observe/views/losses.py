@@ -197,15 +197,16 @@ def held_out_island_table(status: Row) -> Table:
     )
 
 
-def held_out_before(run: Run, slot: int) -> Sample | None:
-    """Return the latest validation of a model that has none of the slots from ``slot`` on."""
+def held_out_before(run: Run, step: int, slot: int) -> Sample | None:
+    """Return the latest validation up to ``step`` of a model that has none of the slots from ``slot`` on."""
     samples = [
         sample
         for summary in run.summaries().values()
         for sample in (*summary.held_out.all(), *summary.latest_held_out)
-        if (-1 if sample.slot is None else sample.slot) < slot
+        # An island with a sync interval of its own counts other steps than the run.
+        if sample.step <= step and (sample.slot is None or sample.slot < slot)
     ]
-    return max(samples, key=lambda one: (-1 if one.slot is None else one.slot, one.step), default=None)
+    return max(samples, key=lambda one: one.step, default=None)
 
 
 def lacks_final_validation(run: Run) -> bool:

@@ -59,6 +59,8 @@ def test_islands_agree_on_what_defines_the_run_and_not_on_what_is_local(tmp_path
         "data.assignment",
         "data.held_out",
         "data.loader_ranks",
+        "data.max_epochs",
+        "data.temperature",
         "data.seed",
         "data.shards",
         "debug.seed",
