@@ -41,6 +41,7 @@ class BranchSettings:
             had goes by its name in stages.
         stages: Those in its file.
         is_shared: ``data.shared``.
+        temperature, max_epochs: Those keys of ``data``.
     """
 
     semi_sync: SemiSyncConfig
@@ -48,6 +49,8 @@ class BranchSettings:
     sources: Mapping[str, Mapping[str, Any]]
     stages: Plan = field(default_factory=list)
     is_shared: bool = True
+    temperature: float | None = field(default=None, kw_only=True)
+    max_epochs: float | None = field(default=None, kw_only=True)
 
 
 @dataclass(slots=True)
@@ -200,7 +203,11 @@ def _inherit_weights(
     tables = recorded.get("sources", [])
     by_path = {table["path"]: table["weight"] for table in tables}
     by_place = dict(zip(amended, (table["weight"] for table in tables), strict=False))
-    if all(
+    is_computed_alike = (own.temperature, own.max_epochs) == (
+        recorded.get("temperature"),
+        recorded.get("max_epochs"),
+    )
+    if is_computed_alike and all(
         own.sources[name]["setting"] == by_path.get(own.sources[name]["path"], by_place.get(before, 1.0))
         for name, before in former.items()
     ):

@@ -196,3 +196,13 @@ def test_a_branch_begins_with_the_stage_that_its_tokens_have_reached(at_tokens, 
     train(branch, *branch_of(origin / CHECKPOINT, 12), "--training.tokens=384")
     assert corpora_read(branch) == {read}
     assert events(branch / "island-0", "branch")[0]["warnings"] == []
+
+
+@pytest.mark.parametrize("temperature", [None, 5.0])
+def test_a_branch_with_another_temperature_keeps_its_own_weights(trunk, temperature):
+    point = BranchPoint.read(trunk / CHECKPOINT)
+    stored = point.record["order"]["sources"]
+    sources = {name: {**each, "weight": 1.0, "setting": "tokens"} for name, each in stored.items()}
+    semi_sync = load_config(trunk / "config.toml").config.semi_sync
+    found = inheritance(point, BranchSettings(semi_sync, 1e-3, sources, temperature=temperature))
+    assert (WEIGHTS in found.changes) == (temperature is None)

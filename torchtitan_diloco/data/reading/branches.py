@@ -225,7 +225,13 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
     keeps_step = not (checkpoint.initial_load_model_only or "train_state" in checkpoint.exclude_from_loading)
     if keeps_step and checkpoint.initial_load_amendments:
         own = BranchSettings(
-            config.semi_sync, config.optimizer.lr, sources, plan_of(config), config.data.shared
+            config.semi_sync,
+            config.optimizer.lr,
+            sources,
+            plan_of(config),
+            config.data.shared,
+            temperature=config.data.temperature,
+            max_epochs=config.data.max_epochs,
         )
         inherited = inheritance(point, own)
         yield from inherited.warnings

@@ -134,7 +134,15 @@ def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
                 "name": listed.stage_name,
             }
     is_shared = bool(setup.settings.get("data.shared"))
-    return BranchSettings(setup.config, _own_lr(checkpoints), sources, setup.stages, is_shared)
+    return BranchSettings(
+        setup.config,
+        _own_lr(checkpoints),
+        sources,
+        setup.stages,
+        is_shared,
+        temperature=setup.settings.get("data.temperature"),
+        max_epochs=setup.settings.get("data.max_epochs"),
+    )
 
 
 def _require_floating_point(checkpoints: WarmStart, setup: Setup) -> None:
