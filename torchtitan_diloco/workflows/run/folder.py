@@ -11,7 +11,7 @@ import time
 import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -424,7 +424,7 @@ def _require_sent_stages(before: RunConfig, now: RunConfig, holds: str) -> None:
         return
     from torchtitan_diloco.workflows.check.stored_run import config_in_effect  # slow: imports Arrow
 
-    kept = written_plan(config_in_effect(now))
+    kept = written_plan(replace(now, stages=config_in_effect(now).stages))
     if wanted != as_written(kept):
         raise UserError(
             f"{holds} with other stages ({describe_plan(kept)}); send those of the file with "
