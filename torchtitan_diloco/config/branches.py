@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.parsing.reader import island_configs
-from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import DataSource, SemiSyncConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.config.validation.budget import COOLDOWN
 from torchtitan_diloco.errors import Absent, Finding, UserError
-from torchtitan_diloco.outer.history.amendments import LR_SCALE, SYNC_EVERY, WEIGHTS
+from torchtitan_diloco.outer.history.amendments import BATCH_SCALE, LR_SCALE, SYNC_EVERY, WEIGHTS
 from torchtitan_diloco.outer.history.in_effect import NOT_CONFIGURED
 from torchtitan_diloco.outer.history.stages import Plan, describe_stage, stage_request
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, former_names
@@ -39,11 +39,12 @@ class BranchSettings:
     Attributes:
         lr: ``optimizer.lr``; None if the trainer was not configured from a TOML file.
         sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources, and
-            as ``setting`` the value of its key ``weight``, which need not be a number. One that the site has never
+            as ``setting`` and ``name`` the values of its keys ``weight`` and ``name``. One that the site has never
             had goes by its name in stages.
         stages: Those in its file.
         is_shared: ``data.shared``.
         inherits_mixture: ``checkpoint.initial_load_mixture``.
+        temperature, max_epochs: Those keys of ``data``.
     """
 
     semi_sync: SemiSyncConfig
@@ -52,6 +53,8 @@ class BranchSettings:
     stages: Plan = field(default_factory=list)
     is_shared: bool = True
     inherits_mixture: bool = True
+    temperature: float | None = field(default=None, kw_only=True)
+    max_epochs: float | None = field(default=None, kw_only=True)
 
 
 @dataclass(slots=True)
@@ -79,6 +82,8 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
             continue
         if key == LR_SCALE:
             _inherit_lr_scale(found, last, point, own.lr)
+        elif key == BATCH_SCALE:
+            _inherit_batch_scale(found, last, own)
         elif key == WEIGHTS:
             _inherit_weights(found, last, point, own)
         elif traits.shared_anchor and (key == SYNC_EVERY or not traits.plain_average):
@@ -93,7 +98,9 @@ def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
 
 def _apply_stages(found: Inheritance, stages: Plan, own: BranchSettings) -> None:
     """Begin with the settings of stages that the branch would otherwise pass, as one at the end of the run's budget."""
-    names = stage_names([source["path"] for source in own.sources.values()])
+    names = stage_names(
+        [DataSource(path=each["path"], name=each.get("name", "")) for each in own.sources.values()]
+    )
     run_names = dict(zip(names, own.sources, strict=True))
     configured = {**NOT_CONFIGURED, SYNC_EVERY: own.semi_sync.sync_every}
     for stage in stages:
@@ -143,6 +150,21 @@ def _inherit_lr_scale(found: Inheritance, scale: float, point: BranchPoint, lr: 
         )
 
 
+def _inherit_batch_scale(found: Inheritance, scale: int, own: BranchSettings) -> None:
+    if scale == 1:
+        return
+    if own.sources:
+        found.changes[BATCH_SCALE] = [1, scale]
+        found.in_file.append(f"{scale} times its training.global_batch_size")
+    else:
+        found.warnings.append(
+            Finding(
+                f"a stage has multiplied the run's batch by {scale}, which needs [[data.sources]]",
+                "make sure that the branch's training.global_batch_size includes the factor",
+            )
+        )
+
+
 def _inherit_weights(
     found: Inheritance, amended: Mapping[str, float], point: BranchPoint, own: BranchSettings
 ) -> None:
@@ -185,7 +207,11 @@ def _inherit_weights(
     tables = recorded.get("sources", [])
     by_path = {table["path"]: table["weight"] for table in tables}
     by_place = dict(zip(amended, (table["weight"] for table in tables), strict=False))
-    if all(
+    is_computed_alike = (own.temperature, own.max_epochs) == (
+        recorded.get("temperature"),
+        recorded.get("max_epochs"),
+    )
+    if is_computed_alike and all(
         own.sources[name]["setting"] == by_path.get(own.sources[name]["path"], by_place.get(before, 1.0))
         for name, before in former.items()
     ):

@@ -132,6 +132,35 @@ def test_weights_replace_those_of_the_stage_even_if_the_run_began_with_them():
     assert shares_read() == pytest.approx({"web": 0.5, "math": 0.5}, abs=0.05)
 
 
+def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has_used():
+    text = (
+        MAIN[: MAIN.index("stages")]
+        + """
+        stages = [{ at_tokens = 192, weights = { sums = 2 } }, { at_tokens = 704, lr_scale = 0.5 }]
+        data.temperature = 5.0
+        data.max_epochs = 0.14
+        data.sources = [
+          { path = "web", prepare_from = "web.txt" },
+          { path = "math", prepare_from = "math.txt", name = "sums" },
+        ]
+    """
+    )
+    Path("many.toml").write_text(text)
+    train("many.toml")
+    used = events(Path("outputs/many/island-0"), "mixture")[-1]["weights"]
+    shares = {name: weight / sum(used.values()) for name, weight in used.items()}
+    with_corpora = branch("--at 512 --cooldown 1280", "many.toml")["data"]
+    for corpus in ("web", "math"):
+        shutil.rmtree(corpus)
+    assert dispatch(["branch", "many.toml", "--at", "512", "--cooldown", "1280", "-o", "at_hub.toml"]) == 0
+    assert tomllib.loads(Path("at_hub.toml").read_text())["data"] == with_corpora
+    assert with_corpora.keys() == {"sources"}
+    web, sums = (source["weight"] for source in with_corpora["sources"])
+    assert sums / (web + sums) == pytest.approx(shares["sums"])
+    train("anneal.toml")
+    assert shares_read() == pytest.approx(shares, abs=0.03)
+
+
 def test_longer_sequences_come_from_the_same_corpora(capsys):
     read = {each.path: each.consumed / each.samples for each in audit_run([Path("outputs/main")]).epochs}
     for text in Path().glob("*.txt"):

@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.data.auditing.history import (
     Entry,
@@ -444,7 +445,8 @@ def _mixtures(chain: Sequence[Entry], sources: Mapping[str, Mapping[str, Any]]) 
     begins_later = len(sources) > 1 and any(entry["slot"] for entry in commits[:1])
     if not (begins_later or any("mixture" in entry for entry in commits)):
         return []
-    names = dict(zip(sources, stage_names([about["path"] for about in sources.values()]), strict=True))
+    tables = [DataSource(path=about["path"], name=about.get("name", "")) for about in sources.values()]
+    names = dict(zip(sources, stage_names(tables), strict=True))
     found = []
     for amendment, group in itertools.groupby(commits, lambda entry: entry.get("mixture", "")):
         entries = list(group)

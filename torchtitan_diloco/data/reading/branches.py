@@ -15,7 +15,6 @@ from typing import Any
 from torchtitan_diloco.config.branches import SWITCH, BranchSettings, Inheritance, inheritance
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import plan_of
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import run_name, split
@@ -29,7 +28,7 @@ from torchtitan_diloco.data.reading.samples import (
     saved_settings,
     spare_sources,
 )
-from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, plan_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, shard_size
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
@@ -253,6 +252,8 @@ def _inherited(config: RunConfig, point: BranchPoint, sources: Sources) -> Inher
         plan_of(config),
         config.data.shared,
         checkpoint.initial_load_mixture,
+        temperature=config.data.temperature,
+        max_epochs=config.data.max_epochs,
     )
     return inheritance(point, own)
 
@@ -264,7 +265,7 @@ def inherited_weights(config: RunConfig, point: BranchPoint) -> dict[str, float]
     sources = {}
     for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
         # A corpus that is only at the sites is taken to be the one that the origin had under its path.
-        described = {"path": source.path, "weight": weight, "setting": source.weight}
+        described = {"path": source.path, "weight": weight, "setting": source.weight, "name": source.name}
         name, entry = ready.get(source.path, (recorded.get(source.path, source.path), described))
         sources[name] = entry
     weights: Mapping[str, float] = _inherited(config, point, sources).changes.get(WEIGHTS, [{}, {}])[1]
@@ -314,7 +315,11 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
                     retired,
                 )
                 samples = split(whole, config.data.held_out, placement)[0]
-                entry = source_entry(source.path, len(samples)) | {"weight": weight, "setting": source.weight}
+                entry = source_entry(source.path, len(samples)) | {
+                    "weight": weight,
+                    "setting": source.weight,
+                    "name": source.name,
+                }
                 sources[samples.digest[:NAME_LENGTH]] = entry
     return sources
 

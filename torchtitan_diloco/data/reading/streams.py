@@ -95,10 +95,11 @@ class Source:
         """Return the source of an island that stores these parts of it."""
         return replace(self, parts=parts, present=tuple(shard for part in parts for shard in part.sizes()))
 
-    def describe(self, path: str) -> dict[str, Any]:
+    def describe(self, path: str, name: str = "") -> dict[str, Any]:
         """Return the source's entry in a ledger."""
         parts = {"parts": self.parts} if self.parts else {}
-        return {"path": path, "samples": self.samples, "shards": self.shards, **parts}
+        named = {"name": name} if name else {}
+        return {"path": path, "samples": self.samples, "shards": self.shards, **parts, **named}
 
     def size(self, shard: int) -> int:
         """Samples of a shard in an epoch."""
@@ -150,10 +151,9 @@ def holds(sources: Sequence[Source]) -> dict[str, str]:
 def ids_of(picks: Picks, sources: Sequence[Source]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
     """(id in its source, epoch) of each pick, int64 [n] both."""
     ids, epochs = np.empty(len(picks), dtype=np.int64), np.empty(len(picks), dtype=np.int64)
-    for index, source in enumerate(sources):
+    for index in set(picks.source.tolist()):
+        source = sources[index]
         here = picks.source == index
-        if not here.any():
-            continue
         shard, position = picks.shard[here], picks.position[here]
         if source.parts:
             ids[here], epochs[here] = _ids_in_parts(shard, position, source)
@@ -188,13 +188,13 @@ def _ids_in_parts(
 
 def _ordered(places: npt.NDArray[np.int64], source: Source, epoch: int) -> npt.NDArray[np.int64]:
     if source.samples <= _CACHED_SAMPLES:
-        return _whole_order(source.samples, source.seed, epoch)[places]
+        return _whole_order(source.samples, source.seed, epoch)[places].astype(np.int64)
     return permute(places, source.samples, seed=source.seed, epoch=epoch)
 
 
-@lru_cache(maxsize=32)
-def _whole_order(samples: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-    return permute(np.arange(samples), samples, seed=seed, epoch=epoch)
+@lru_cache(maxsize=512)  # a mixture may have hundreds of small sources; 32 MB at most
+def _whole_order(samples: int, seed: int, epoch: int) -> npt.NDArray[np.uint16]:
+    return permute(np.arange(samples), samples, seed=seed, epoch=epoch).astype(np.uint16)
 
 
 def check_streams(names: Iterable[str], sources: Sequence[Source]) -> list[str]:

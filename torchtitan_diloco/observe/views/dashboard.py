@@ -35,16 +35,20 @@ from torchtitan_diloco.observe.views.page import (
     trace_fields,
 )
 from torchtitan_diloco.observe.views.scores import score_charts, score_table
+from torchtitan_diloco.observe.views.source_chart import source_charts
+from torchtitan_diloco.observe.views.sources import source_table
 from torchtitan_diloco.observe.views.states import faults_of, state_of
 from torchtitan_diloco.observe.views.status import (
     headline,
     island_notes,
     remarks,
+    run_notes,
     run_status,
     status_table,
     timeline_of,
     token_table,
 )
+from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.util.units import duration
 
 STATE_COLORS = {
@@ -76,13 +80,19 @@ def dashboard(run: Run) -> Json:
         charts.timeline(),
         *table_panels(token_table(status), node_table(status["islands"])),
         *charts.curves(),
+        *charts.sources(),
+        *table_panels(source_table(status)),
         *score_charts([run]),
         *table_panels(score_table(status)),
         charts.lost_time(),
     ]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
     page = page_content(run.name, headline(status, with_progress=False), [*alerts, *remarks(status)], panels)
-    return page | {"alerts": len(alerts), "verdict": status["verdict"]}
+    return page | {
+        "alerts": len(alerts),
+        "notes": list(map(printable, run_notes(status))),
+        "verdict": status["verdict"],
+    }
 
 
 class RunCharts:
@@ -224,6 +234,9 @@ class RunCharts:
             )
             yield self._chart("Consensus", axis(CONSENSUS[name]), lines)
 
+    def sources(self, title: str = "Held-out curves of the sources") -> Iterator[Json]:
+        return source_charts(self._run, title, self._tokens, self._stages_by_tokens())
+
     def lost_time(self) -> Json:
         lost = [
             one.totals() | {"repeated": self._summaries[i].repeated_s} for i, one in self._timelines.items()
@@ -303,8 +316,10 @@ class RunCharts:
         """Plot losses against the tokens of all islands, so that a wait in a queue takes no room."""
         lines = [trace for island in self._summaries for trace in traces(island)]
         x = axis("tokens of all islands", rangemode="tozero")
-        stages = stage_marks({number: self._tokens([t])[0] for number, t in self._stages.items()})
-        return chart(title, lines, empty, xaxis=x, yaxis=axis("loss"), shapes=stages)
+        return chart(title, lines, empty, xaxis=x, yaxis=axis("loss"), shapes=self._stages_by_tokens())
+
+    def _stages_by_tokens(self) -> list[Json]:
+        return stage_marks({number: self._tokens([t])[0] for number, t in self._stages.items()})
 
     def _chart(self, title: str, y: Json, lines: list[Json], empty: str = "No data yet.") -> Json:
         stages = stage_marks({number: t / self._unit for number, t in self._stages.items()})

@@ -1,7 +1,7 @@
 """A run's status: its verdict and the current figures of each island, as JSON, as text and as Prometheus metrics."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 from torchtitan_diloco.observe.summary.builder import outage_cause
 from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, STATES, IslandReport, Run, Timeline
 from torchtitan_diloco.observe.token_counts import CAUSES
-from torchtitan_diloco.observe.views import completion, losses, tokens
+from torchtitan_diloco.observe.views import completion, losses, sources, tokens
 from torchtitan_diloco.observe.views.alerts import KINDS, Alert, alerts_of, find_alerts
 from torchtitan_diloco.observe.views.states import (
     advancing,
@@ -118,6 +118,7 @@ def run_status(run: Run) -> dict[str, Any]:
         **completion.budget_fields(run),
         **completion.stage_fields(run),
         "islands": islands,
+        "sources": sources.source_rows(run),
         "scores": [
             {
                 "step": one.step,
@@ -257,7 +258,7 @@ def _activity(run: Run) -> tuple[str, str]:
     states = {island: state_of(report) for island, report in run.islands.items()}
     found = set(states.values())
     if "training" in found:
-        return TRAINING, ""
+        return TRAINING, _missing_islands(run, states)
     if found & {"starting", "healing"}:
         return WAITING, "starting" if "starting" in found else "loading the model"
     if "waiting" in found:
@@ -269,6 +270,20 @@ def _activity(run: Run) -> tuple[str, str]:
     if _has_unseen_islands(run):
         return WAITING, "not running here"
     return WAITING, "paused" if run.summaries() and not unpaused else "no island is running"
+
+
+def _missing_islands(run: Run, states: Mapping[int, str]) -> str:
+    """Name the islands that should be training and are not. An alert follows only if they do not restart in time."""
+    missing = [
+        island
+        for island, report in run.islands.items()
+        if states[island] in ("down", "silent")
+        and job_ended_at(report) is None
+        and not report.summary.is_chain_stopped
+    ]
+    if len(missing) > 1:
+        return f"{len(missing)} islands are down or silent"
+    return "".join(f"island {island} is {states[island]}" for island in missing)
 
 
 def warnings_of(run: Run) -> list[str]:
@@ -365,6 +380,18 @@ def token_table(status: Row) -> Table:
         rows,
         "These counts cover the whole run. Without a hub, a purge of a site's folder restarts them and its node-hours.",
     )
+
+
+def run_notes(status: Row) -> list[str]:
+    """Describe the stages and the latest validation."""
+    return [*completion.stage_lines(status), *_latest_validation(status), *sources.worse_sources(status)]
+
+
+def _latest_validation(status: Row) -> Iterator[str]:
+    if rows := losses.held_out_island_table(status).rows:
+        row = max(rows, key=lambda row: row["held_out_step"])
+        value = "not finite" if row["held_out_loss"] is None else loss(row["held_out_loss"])
+        yield f"held-out loss {value} at step {row['held_out_step']:,} of island {row['id']}"
 
 
 def island_notes(status: Row) -> list[str]:

@@ -2,9 +2,12 @@
 
 import json
 import logging
+import math
+import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Annotated, Any
 
 import torch
@@ -14,6 +17,7 @@ from torchtitan.components.tokenizer import BaseTokenizer
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.stages import source_names, stage_names
 from torchtitan_diloco.data.auditing.history import source_of
+from torchtitan_diloco.data.auditing.sample_log import Job, LoggedSource, SampleLog
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.divided.parts import DividedCorpus
@@ -22,10 +26,11 @@ from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.data.reading.listed import ListedSource
 from torchtitan_diloco.data.reading.samples import Placement, StandIn, is_optional, reopen, require_embeddings
 from torchtitan_diloco.data.reading.source_weights import weights_of
-from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Picks, Source, check_streams
 from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
+from torchtitan_diloco.outer.history.mixing import Caps, most_tokens
 from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.loaders.partition import Batch, pad_rows
 
@@ -57,6 +62,15 @@ class CorpusDataLoader(BaseDataLoader):
 
         mixes_by_lease: Annotated[bool, tyro.conf.Suppress] = False
         """See ``data.mixing``."""
+
+        temperature: Annotated[float | None, tyro.conf.Suppress] = None
+        """See ``data.temperature``."""
+
+        max_epochs: Annotated[float | None, tyro.conf.Suppress] = None
+        """The most passes over each source within ``budget`` tokens."""
+
+        budget: Annotated[int, tyro.conf.Suppress] = 0
+        """See ``training.tokens``."""
 
         held_out: Annotated[float, tyro.conf.Suppress] = 0.0
         """Share of each source that is never read."""
@@ -125,7 +139,13 @@ class CorpusDataLoader(BaseDataLoader):
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
-        weights = weights_of(self.tables, [self._sizes[table.path] for table in self.tables])
+        uncapped = weights_of(self.tables, list(self._sizes.values()), config.temperature)
+        self._uncapped = dict(zip(self._sizes, uncapped, strict=True))
+        self._most_tokens = {
+            table.path: most_tokens(len(samples), seq_len, config.max_epochs)
+            for table, samples in zip(self.tables, self.samples, strict=True)
+        }
+        weights = Caps(self._most_tokens, config.budget).apply(self._uncapped).values()
         weighted = zip(self.tables, self.samples, weights, strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(self.tables, self.sources)
@@ -138,13 +158,17 @@ class CorpusDataLoader(BaseDataLoader):
         )
         """With elastic data, the method assigns and saves these, and the streams of ``walk`` are not read."""
         self.batches_per_step = 8
-        """The batches of an inner step, which are read ahead together. The trainer sets it before the first batch."""
+        """The batches of an inner step, which are read ahead together. The trainer sets it between steps."""
         self.placed = False
         """Whether the position was restored from a saved state."""
         self.on_mixture: Callable[[dict[str, float]], None] = lambda weights: None
         """Receives the weights of several sources, by their names in validations, before the first batch that uses them."""
         self._amended: Mapping[str, float] = {}
         self._is_reported = False
+        self._tokenizer_folder = folder
+        self._seq_len = seq_len
+        self._log: SampleLog | None = None
+        self._unlogged: list[Picks] = []
 
     def holds(self) -> dict[str, str]:
         """The shards this island may read, by source."""
@@ -186,15 +210,26 @@ class CorpusDataLoader(BaseDataLoader):
                 sequences=self._sizes.get(path, 0),
                 has_files=path not in self._without_files,
                 is_optional=is_optional(self._config.known, path),
+                weight=self._uncapped.get(path, 0.0),
+                most_tokens=self._most_tokens.get(path, math.inf),
             )
-            for path, stage_name in zip(paths, stage_names(paths), strict=True)
+            for path, stage_name in zip(paths, stage_names(self._config.sources), strict=True)
         ]
 
     def mixture(self) -> dict[str, float]:
         """Return the current weight of each source, by its name in validations."""
-        paths = [table.path for table in self._config.sources]
+        tables = self._config.sources
         weights = {path: self._amended.get(one.name, one.weight) for path, one in self._by_path.items()}
-        return {name: weights.get(path, 0.0) for name, path in zip(source_names(paths), paths, strict=True)}
+        return {
+            name: weights.get(table.path, 0.0)
+            for name, table in zip(source_names(tables), tables, strict=True)
+        }
+
+    def fixed_weights(self) -> dict[str, float]:
+        """Return the weights of the held-out loss: those of the file, which no stage, amendment or cap changes."""
+        tables = self._config.sources
+        names = source_names(tables)
+        return {name: self._uncapped.get(table.path, 0.0) for name, table in zip(names, tables, strict=True)}
 
     def _report_mixture(self) -> None:
         if not self._is_reported and len(self.sources) > 1:
@@ -212,7 +247,7 @@ class CorpusDataLoader(BaseDataLoader):
     def describe(self) -> dict[str, Any]:
         """Return the metadata that the ledger needs to map positions to samples."""
         tables = zip(self.sources, self.tables, strict=True)
-        sources = {source.name: source.describe(table.path) for source, table in tables}
+        sources = {source.name: source.describe(table.path, table.name) for source, table in tables}
         return {"seed": self._config.seed, "sources": sources, "held_out_from": self._config.held_out_from}
 
     @property
@@ -221,11 +256,41 @@ class CorpusDataLoader(BaseDataLoader):
         return (self.leases or self.walk).epoch()
 
     def __iter__(self) -> Iterator[Batch]:
-        reader = ReadAhead(self.samples, self._first, self._count, self.batches_per_step)
+        reader = ReadAhead(self.samples, self._first, self._count)
         while True:
             self._report_mixture()
             # Advance before yielding, so that a state saved while the batch is in use counts it as consumed.
-            yield as_batch(reader.next_batch(self.leases or self.walk))
+            walk = self.leases or self.walk
+            batch = reader.next_batch(walk, self.batches_per_step)
+            if self._log is not None:
+                self._unlogged.append(walk.latest())
+            yield as_batch(batch)
+
+    def open_log(self, folder: Path) -> None:
+        """Record the samples of each step in an island's ``folder``. One rank does that for all."""
+        config = self._config
+        names = dict(zip((table.path for table in config.sources), stage_names(config.sources), strict=True))
+        pairs = zip(self.tables, self.sources, strict=True)
+        job = Job(
+            sources=[LoggedSource.of(names[table.path], table, source) for table, source in pairs],
+            tokenizer=os.path.abspath(self._tokenizer_folder),
+            seq_len=self._seq_len,
+            held_out=config.held_out,
+            held_out_from=config.held_out_from,
+            ranks=self.batch_size // self._count,
+            rows=self._count,
+        )
+        self._log = SampleLog(folder, job)
+
+    def log_step(self, step: int) -> None:
+        """Record the batches since the last call as those of ``step``."""
+        if self._log is not None:
+            self._log.add(step, self._unlogged)
+            self._unlogged = []
+
+    def close_log(self) -> None:
+        if self._log is not None:
+            self._log.close()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the stream positions (as JSON, since their number varies) and order settings. Equal on all ranks."""

@@ -458,7 +458,7 @@ def estimates(run: Subject) -> Iterator[str]:
     yield from estimated_clock_warnings(config, file)
     yield from share_warnings(shares)
     trained = as_branch(config)
-    yield from epoch_warnings(source_uses(trained, estimated_island_tokens(trained, file)))
+    yield from epoch_warnings(source_uses(trained, estimated_island_tokens(trained, file)), trained)
 
 
 def _errors(messages: Iterable[str]) -> Iterator[Finding]:

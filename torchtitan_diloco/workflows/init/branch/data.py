@@ -9,8 +9,7 @@ from torchtitan_diloco.config.parsing.reader import for_island, island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.data.reading.branches import recorded_corpora, recorded_names
-from torchtitan_diloco.data.reading.held_out import held_out_count
-from torchtitan_diloco.data.reading.source_weights import estimated_weights
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, training_sequences
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import WEIGHTS
@@ -34,7 +33,7 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None) -> No
                 f"--weights: the islands do not share [[{SOURCES}]]; leave it out, and edit the branch's file"
             )
         return
-    names = stage_names(view.data.paths)
+    names = stage_names(view.data.sources)
     weights = weights_at(view, point) if given is None else _parsed(given, names)
     if weights is None:
         raise UserError(
@@ -43,7 +42,7 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None) -> No
     is_configured = given is None and WEIGHTS not in point.amended()
     by_name = dict(zip(names, weights, strict=True))
     for table, config in list(draft.written(SOURCES)):
-        own_names = stage_names(config.data.paths)
+        own_names = stage_names(config.data.sources)
         # Sites may keep the same corpora under other names, in the same order.
         own = [by_name[name] for name in own_names] if by_name.keys() >= set(own_names) else weights
         if len(own) != len(own_names):
@@ -54,6 +53,9 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None) -> No
             for written, source, weight in zip(table["sources"], config.data.sources, own, strict=True)
             if weight or source.weight
         ]
+    if not is_configured:  # the weights already include what these keys have done
+        draft.drop("data.temperature")
+        draft.drop("data.max_epochs")
     if WEIGHTS in point.amended():
         draft.put("checkpoint.initial_load_mixture", False)
     draft.weights = weights
@@ -138,7 +140,7 @@ def _describe_repeats(draft: BranchDraft, point: BranchPoint) -> str:
     corpora = recorded_corpora(point, view.data.paths)
     for path, name in recorded_names(point, view.data.paths).items():
         sequences = corpora[path]["sequences"]
-        epochs[path] = read[name] / (sequences - held_out_count(sequences, settings["data"]["held_out"]))
+        epochs[path] = read[name] / training_sequences(sequences, settings["data"]["held_out"])
     weights = draft.weights or estimated_weights(view)
     if not (epochs and any(weights)):
         return ""
