@@ -171,6 +171,8 @@ def test_longer_sequences_come_from_the_same_corpora(capsys):
     assert dispatch(["validate", "anneal.toml"]) == 0
     train("anneal.toml")
     assert shares_read() == {"math": 1}
+    assert dispatch(["data", "show", "outputs/anneal", "--island", "0", "--step", "34"]) == 0
+    assert "The sum is" in printed(capsys)
     assert dispatch(["validate", "anneal.toml"]) == 0  # the checkpoint has the same identity of the corpora
 
 

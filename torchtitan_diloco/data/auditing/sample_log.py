@@ -27,7 +27,7 @@ _NUMBER = np.dtype("<i8")
 
 
 class LoggedSource(msgspec.Struct):
-    """A source as a job has opened it. ``name`` is the user's, and the fields after ``share`` are those of `Source`."""
+    """A source as a job has opened it. ``name`` is the user's, and the fields from ``digest`` to ``parts`` are those of `Source`."""
 
     name: str
     path: str
@@ -37,12 +37,22 @@ class LoggedSource(msgspec.Struct):
     shards: int
     seed: int
     parts: tuple[Part, ...]
+    seq_len: int | None = None
+    """``data.sources.seq_len``."""
 
     @classmethod
     def of(cls, name: str, table: DataSource, source: Source) -> "LoggedSource":
         path = os.path.abspath(table.path)
         return cls(
-            name, path, table.share, source.name, source.samples, source.shards, source.seed, source.parts
+            name,
+            path,
+            table.share,
+            source.name,
+            source.samples,
+            source.shards,
+            source.seed,
+            source.parts,
+            table.seq_len,
         )
 
     def as_source(self) -> Source:
@@ -130,7 +140,8 @@ def read_samples(job: Job, step: Step, tokenizer: str) -> list[Sample]:
     tokens = np.empty((len(picks), job.seq_len), np.int64)
     for index in np.unique(picks.source):
         source = job.sources[index]
-        whole = open_samples(DataSource(path=source.path, share=source.share), tokenizer, job.seq_len)
+        table = DataSource(path=source.path, share=source.share, seq_len=source.seq_len)
+        whole = open_samples(table, tokenizer, job.seq_len)
         samples, _ = split(whole, job.held_out, job.held_out_from)
         if samples.digest[:NAME_LENGTH] != source.digest:
             raise UserError(
