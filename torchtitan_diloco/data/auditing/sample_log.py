@@ -27,7 +27,7 @@ _NUMBER = np.dtype("<i8")
 
 
 class LoggedSource(msgspec.Struct):
-    """A source as a job has opened it. ``name`` is the user's, and the fields from ``digest`` to ``parts`` are those of `Source`."""
+    """A source as a job has opened it. ``name`` is the user's, and ``digest`` to ``parts`` are fields of `Source`."""
 
     name: str
     path: str
