@@ -261,10 +261,9 @@ class SummaryBuilder(Struct):
         slot = summary.merges[-1].slot if summary.merges else None
         summary.held_out_sources = {name: score.loss for name, score in event.sources.items()}
         summary.held_out_weights = _shares(event.weights)
-        if summary.held_out_weights:
-            sample = Sample(t, event.step, event.loss, tokens, totals.bytes_sent, slot, self._mixed_loss())
-        else:  # up to 0.6.0, the event's own loss weighed the sources by their sizes
-            sample = Sample(t, event.step, self._mixed_loss() or event.loss, tokens, totals.bytes_sent, slot)
+        # Up to 0.6.0, the event's own loss weighed the sources by their sizes.
+        loss = event.loss if event.weights else self._mixed_loss() or event.loss
+        sample = Sample(t, event.step, loss, tokens, totals.bytes_sent, slot)
         self._add_source_losses(sample)
         summary.held_out.add(sample, self.points)
         summary.latest_held_out = [*summary.latest_held_out, sample][-LATEST:]
@@ -273,6 +272,17 @@ class SummaryBuilder(Struct):
             summary.validated_since = event.step
         summary.validated_on = data
         summary.mixed_losses.pop(event.step, None)
+        self._add_loss_as_trained(event.step, self._mixed_loss() if event.weights else None)
+
+    def _add_loss_as_trained(self, step: int, loss: float | None) -> None:
+        summary = self.summary
+        losses = summary.losses_as_trained
+        losses.pop(step, None)
+        if loss is not None:
+            losses[step] = loss
+        if len(losses) > self.points + LATEST:  # the curve has been thinned out
+            kept = {sample.step for sample in (*summary.held_out.all(), *summary.latest_held_out)}
+            summary.losses_as_trained = {at: value for at, value in losses.items() if at in kept}
 
     def _add_source_losses(self, sample: Sample) -> None:
         summary = self.summary

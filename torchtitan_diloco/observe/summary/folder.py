@@ -366,6 +366,7 @@ def _continued(past: Summary, now: Summary) -> Summary:
         peaks=past.peaks + now.peaks,
         held_out=samples(past.held_out, now.held_out),
         latest_held_out=held_out[-LATEST:],
+        losses_as_trained=past.losses_as_trained | now.losses_as_trained,
         source_names=source_names,
         source_losses=_source_losses(source_names, past, now, offset_s),
         validated_since=now.validated_since or validated_since,

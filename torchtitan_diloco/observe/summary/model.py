@@ -152,8 +152,7 @@ class Totals(Struct, array_like=True, gc=False):
 class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
     """A measurement. ``value`` is None if it was not finite.
 
-    A validation also records the island's counters and its latest committed slot. If its ``value`` has other weights
-    than the training had at the time, ``mixed`` is the loss by the latter.
+    A validation also records the island's counters and its latest committed slot.
     """
 
     t: float
@@ -162,7 +161,6 @@ class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
     tokens: int | None = None
     bytes_sent: int = 0
     slot: int | None = None
-    mixed: float | None = None
 
 
 class SourceLosses(Struct, array_like=True, gc=False):
@@ -243,6 +241,7 @@ class Summary(Struct):
         branch_warnings: The state that the island could not take over from its initial checkpoint.
         held_out_sources: The latest validation's loss on each source, if it had several.
         held_out_weights: The sources' shares in that validation's loss; empty if those were the ``mixture``.
+        losses_as_trained: Step of a kept validation with such shares -> its loss under the ``mixture`` of that time.
         source_names, source_losses: Each source's held-out curve.
         faults: The latest of ``fault_count`` faults.
         account: The island's token counts, if its method keeps them.
@@ -379,6 +378,7 @@ class Summary(Struct):
     stages: list[Stage] = []
     stage_times: dict[int, float] = {}
     held_out_weights: dict[str, float] = {}
+    losses_as_trained: dict[int, float] = {}
     source_names: list[str] = []
     source_losses: Series[SourceLosses] = field(default_factory=Series)
 

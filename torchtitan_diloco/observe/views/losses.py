@@ -151,7 +151,7 @@ def _held_out(reports: Sequence[IslandReport]) -> list[Sample]:
         if summary is latest or (is_past and _basis(summary) == _basis(latest)):
             samples.pop((one.step, one.slot), None)
             # The model may forget what it no longer trains on, so the alerts go by the current mixture.
-            mixed = summary.mixed_losses.get(one.step, one.mixed or one.value)
+            mixed = summary.mixed_losses.get(one.step, summary.losses_as_trained.get(one.step, one.value))
             samples[one.step, one.slot] = replace(one, value=mixed)
     return list(samples.values())
 

@@ -139,13 +139,15 @@ class CorpusDataLoader(BaseDataLoader):
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
-        uncapped = weights_of(self.tables, list(self._sizes.values()), config.temperature)
-        self._uncapped = dict(zip(self._sizes, uncapped, strict=True))
+        paths = [table.path for table in self.tables]
+        uncapped = weights_of(self.tables, [self._sizes[path] for path in paths], config.temperature)
+        self._uncapped = dict(zip(paths, uncapped, strict=True))
         self._most_tokens = {
             table.path: most_tokens(len(samples), seq_len, config.max_epochs)
             for table, samples in zip(self.tables, self.samples, strict=True)
         }
-        weights = Caps(self._most_tokens, config.budget).apply(self._uncapped).values()
+        capped = Caps(self._most_tokens, config.budget).apply(self._uncapped)
+        weights = [capped[path] for path in paths]
         weighted = zip(self.tables, self.samples, weights, strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(self.tables, self.sources)
