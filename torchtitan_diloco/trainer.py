@@ -161,6 +161,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
     metrics_processor: IslandMetrics
     step: int
     ntokens_seen: int
+    gradient_accumulation_steps: int
 
     def __init__(self, config: Config) -> None:
         self.started = time.time()
