@@ -362,7 +362,8 @@ def weights_at(config: RunConfig, point: BranchPoint) -> list[float] | None:
     """
     paths = config.data.paths
     # A source that the record lacks has had no weight, unless an amendment identifies it.
-    corpora = {path: {"digest": "", "sequences": 0} for path in paths} | recorded_corpora(point, paths)
+    unseen: dict[str, Mapping[str, Any]] = {path: {"digest": "", "sequences": 0} for path in paths}
+    corpora = unseen | recorded_corpora(point, paths)
     amended = point.amended().get(WEIGHTS)
     if amended is None:
         sizes = [corpora[path]["sequences"] for path in paths]
