@@ -34,6 +34,7 @@ from torchtitan_diloco.observe.views.tokens import accounts_of, large_losses
 from torchtitan_diloco.store.events import (
     ALL_REJECTED,
     MILESTONE_COMMAND,
+    MISSED_STAGE,
     MISSING_SOURCE,
     NO_DATA,
     NOT_JOINED,
@@ -45,7 +46,7 @@ KINDS = (
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "load_step",
     "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
     NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread", "milestone_command", "share", NO_DATA,
-    MISSING_SOURCE,
+    MISSING_SOURCE, MISSED_STAGE,
 )  # fmt: skip
 """The kinds of this package. Plug-ins may raise others."""
 OF_THE_RESULT = (
@@ -55,6 +56,7 @@ OF_THE_RESULT = (
     "final_average",
     "probation",
     "milestone_command",
+    MISSED_STAGE,
 )
 """The kinds that still matter once the run has finished."""
 ONE_OFF = ("discarded_steps",)
