@@ -27,6 +27,7 @@ from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches, Parts
 from torchtitan_diloco.semi_sync.data.end_of_data import leave_without_data
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.util import runtime
@@ -158,6 +159,10 @@ class Site:
         setup.has_hub = isinstance(self, LinkedSite)
         setup.trace.event("start", method=self.config.method)
         self.method = method = make_method(setup)
+        if "losses" not in data and isinstance(method, DiLoCo):
+            # A model without a loss counts samples, and no two islands' counts overlap. An average would blur them.
+            take_over = method.loop.take_over
+            method.loop.take_over = lambda flight, overlaps=False: take_over(flight)
         self.model = getattr(learner, "model", None)
         clock.at(clock.now + seconds, partial(setup.drain.request, "walltime"))
         try:

@@ -482,7 +482,7 @@ class SlotRecord(SlotResult):
 
     def to_json(self) -> dict[str, Any]:
         """Return the record for islands."""
-        empty = [name for name in ("requests", "discounts") if not getattr(self, name)]
+        empty = [name for name in ("requests", "discounts", "is_carried") if not getattr(self, name)]
         omitted = ("numbers", "norms", "factors", *empty)
         return {name: value for name, value in to_builtins(self).items() if name not in omitted}
 
@@ -500,6 +500,7 @@ class SlotRecord(SlotResult):
         record: SlotRecord = convert(data, cls, str_keys=True)
         known = {f.name for f in fields(cls)} - {"norms", "factors"}
         optional = {"tokens", "reason", "asked", "digest", "nbytes", "numbers", "requests", "discounts"}
+        optional.add("is_carried")
         if not known - optional <= data.keys() <= known:
             raise ValueError(f"malformed outcome with the fields {sorted(data)}")
         if record.discounts and len(record.discounts) != len(record.weights):

@@ -15,6 +15,12 @@ BACKLOG_INTERVALS = 4
 """Islands wait for results again at the latest this many sync intervals after a slot was last stuck."""
 HUNG_INTERVALS = 2
 """Slots go on without an awaited island that has stalled for this many sync intervals, and for a heartbeat timeout."""
+CARRIED_INTERVALS = 2
+"""A delta with the steps of more sync intervals than this carries an outage."""
+UNMERGED_SHARE = 0.1
+"""The most of a run that islands train without their hub. They then learn no faster than one of them would alone."""
+UNMERGED_INTERVALS = 4
+"""In a short run, they train on for this many sync intervals all the same."""
 
 
 class Outage(NamedTuple):
@@ -22,13 +28,16 @@ class Outage(NamedTuple):
 
     Attributes:
         stuck_at: The latest step at which an island has found its slot stuck.
-        passed: The latest step that an island has trained while a result was overdue. The others skip to it.
+        passed: The latest step that an island has trained while a result was overdue. The others skip to it, unless steps
+            end the run.
         is_ending: An island expects the pending deltas to spend the token budget, so all wait. This is not passed on.
+        interval_s: The longest time that a member usually takes for the steps of a sync interval. Nor is this passed on.
     """
 
     stuck_at: Natural = 0
     passed: Natural = 0
     is_ending: bool = False
+    interval_s: float = 0.0
 
     def is_backlog(self, due: int, step: int, interval: int) -> bool:
         """Return whether a result that was ``due`` at that step is late because of the outage, so that nobody waits for it.
@@ -44,7 +53,13 @@ def latest(outages: Iterable[Outage]) -> Outage:
         stuck_at=max(each.stuck_at for each in known),
         passed=max(each.passed for each in known),
         is_ending=any(each.is_ending for each in known),
+        interval_s=max(each.interval_s for each in known),
     )
+
+
+def is_carried(steps: int, interval: int) -> bool:
+    """Return whether a delta of this many inner steps is too long for the outer optimizer. See ``CarriedStep``."""
+    return steps > CARRIED_INTERVALS * interval
 
 
 class ActivityReport(NamedTuple):
@@ -60,6 +75,12 @@ class ActivityReport(NamedTuple):
     interval_s: float
     steady_s: float
     outage: Outage
+
+
+def outage_among(current: Iterable[ActivityReport], members: Iterable[ActivityReport]) -> Outage:
+    """Return the latest outage of the ``current`` islands, with the pace of all ``members``."""
+    interval_s = max((report.interval_s for report in members), default=0.0)
+    return latest(report.outage for report in current)._replace(interval_s=interval_s)
 
 
 def is_hung(idle_s: float, waiting: Iterable[ActivityReport], heartbeat_timeout_s: float) -> bool:

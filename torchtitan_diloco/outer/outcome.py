@@ -54,6 +54,7 @@ class SlotResult:
         outliers: The islands whose deltas have an abnormal norm, each with an explanation.
         asked: Amendments that the slot adopts if it commits.
         requests: The members' requests for leases, with elastic data.
+        is_carried: Whether a merged delta carries an outage, so that the outer step is a plain average.
     """
 
     slot: int
@@ -71,6 +72,7 @@ class SlotResult:
     requests: Mapping[int, Request] = field(default_factory=dict, kw_only=True)
     failure: Failure | None = field(default=None, kw_only=True)
     outliers: Mapping[int, str] = field(default_factory=dict, kw_only=True)
+    is_carried: bool = field(default=False, kw_only=True)
 
     @property
     def empty(self) -> bool:

@@ -51,6 +51,8 @@ class Header:
         heads: Those of all fragments, if there are several and the slot waits for all members.
         restored_at: If a decoupled delta includes progress from a checkpoint, the run's next slot when the island
             restored that. An earlier hub may have merged that progress, in a history that passes this slot.
+        postpones: Whether the island keeps the steps of an outage for a later slot, so that this one merges nothing.
+        is_carried: Whether the delta is far longer than a sync interval (see ``outage.is_carried``).
     """
 
     island: Natural
@@ -74,6 +76,8 @@ class Header:
     lease: Request | None = None
     heads: tuple[Head, ...] = ()
     restored_at: Natural | None = None
+    postpones: bool = False
+    is_carried: bool = False
 
     def conflicts_with(self, heads: Sequence[Head]) -> bool:
         """Whether the sender's history has left that of ``heads``, so that both may have merged the same samples."""
@@ -86,7 +90,7 @@ class Header:
         return {
             name: value
             for name, value in fields.items()
-            if value or name not in ("moments", "generation", "lease", "heads")
+            if value or name not in ("moments", "generation", "lease", "heads", "postpones", "is_carried")
         }
 
     @classmethod
@@ -153,12 +157,16 @@ def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
     without contributing if its delta is non-finite, it ran no step, or it read the same stream as another island (members
     win over guests, then lower ids). No sample therefore enters the anchor twice.
 
-    An outlier is rejected if its island's guard says so.
+    An outlier is rejected if its island's guard says so. Nobody contributes if a current island postpones the slot.
     """
     best = max(headers.values(), key=_rank)
     current = {
         i: h for i, h in headers.items() if _base(h) == _base(best) and not h.conflicts_with(best.heads)
     }
+    behind = tuple(sorted(headers.keys() - current.keys()))
+    if any(header.postpones for header in current.values()):
+        # A result would be added to that island's weights, which have made the same progress on their own.
+        return ParticipantSet(contributors=(), non_contributors=tuple(sorted(current)), behind=behind)
     contributors: list[int] = []
     skipped: list[int] = []
     contested: list[int] = []
@@ -182,7 +190,7 @@ def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
     return ParticipantSet(
         contributors=tuple(sorted(contributors)),
         non_contributors=tuple(sorted(current.keys() - set(contributors))),
-        behind=tuple(sorted(headers.keys() - current.keys())),
+        behind=behind,
         skipped=tuple(sorted(skipped)),
         contested=tuple(sorted(contested)),
         # Islands of one site receive a request together. If their copies differ, the lowest id wins.
@@ -210,6 +218,7 @@ def settled(participants: ParticipantSet, headers: Mapping[int, Header]) -> dict
         | {i: headers[i].positions for i in participants.skipped},
         "members": {i: headers[i].holds for i in participants.members},
         "contested": participants.contested,
+        "is_carried": any(headers[i].is_carried for i in contributors),
         "asked": participants.asked,
         "reason": describe_outliers(participants.outliers),
         "outliers": dict(participants.outliers),

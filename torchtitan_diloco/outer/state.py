@@ -48,7 +48,7 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import Turns, spread
 from torchtitan_diloco.outer.merge.rules import ConsensusSums
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.optim.base import Average, OuterOptimizer
+from torchtitan_diloco.outer.optim.base import Average, CarriedStep, OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
 from torchtitan_diloco.outer.registry import PluginError
 from torchtitan_diloco.outer.samples.assignment import Holds, split
@@ -500,6 +500,10 @@ class OuterState:
 def _adapted_step(
     storage: StateStorage, optimizer: OuterOptimizer, state: FragmentState, merged: Merged
 ) -> OuterStepResult:
+    # Only an optimizer's own first step can create a state other than the momentum, which begins at zero.
+    has_state = state.version > 0 or set(optimizer.state_names) <= {MOMENTUM_BUFFER}
+    if merged.is_carried and has_state:
+        return storage.outer_step(CarriedStep.replacing(optimizer), state, merged)
     # The adaptive step's rate and momentum depend on the weights, which only the merge knows.
     return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
 

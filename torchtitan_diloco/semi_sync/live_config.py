@@ -58,7 +58,7 @@ from torchtitan_diloco.store.amendment_requests import (
     take_back,
     withdraw_undone,
 )
-from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.events import MISSED_STAGE, Trace
 
 logger = logging.getLogger(__name__)
 
@@ -108,6 +108,24 @@ class LiveConfig:
     def later_stages(self, inherited: int) -> Plan:
         """Return the stages that have yet to begin, in a branch that has ``inherited`` tokens."""
         return later_stages(self._plan, self.agreed, inherited)
+
+    def next_threshold(self, slot: int, inherited: int) -> int | None:
+        """Return the ``at_tokens`` of the first stage that does not apply to the steps before ``slot``."""
+        pending = [threshold_of(each.id) for each in self.agreed if is_stage(each) and each.slot > slot]
+        return min([*pending, *(stage["at_tokens"] for stage in self.later_stages(inherited))], default=None)
+
+    def report_missed_stages(self, clock: SlotClock, spent: int, inherited: int) -> None:
+        """At the run's end, raise an alert for the stages that the ``spent`` tokens have passed, and that got no step."""
+        trained = [
+            each for each in self.agreed if not is_stage(each) or clock.due(each.slot - 1) < clock.last_step
+        ]
+        stages = later_stages(self._plan, trained, inherited)
+        if missed := [stage for stage in stages if stage["at_tokens"] < spent]:
+            self._trace.alert(
+                MISSED_STAGE,
+                f"the run has ended without a step of the stage {describe_plan(missed)}; to train it, raise "
+                "training.tokens and submit the run again",
+            )
 
     def requested_weights(self) -> dict[str, float] | None:
         """Return the weights that `amend` has asked of this island, while the run has yet to adopt them. Gateway only."""

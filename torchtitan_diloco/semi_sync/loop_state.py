@@ -13,11 +13,12 @@ from torchtitan_diloco.island.device_clock import Stopwatch
 from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.observe.token_counts import Cause
-from torchtitan_diloco.outer.budget import Budget, merged_tokens
+from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, Amendment, Changes
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_pending
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.outage import UNMERGED_INTERVALS, UNMERGED_SHARE
 from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps, slots_in_flight
 from torchtitan_diloco.outer.state import OuterState
@@ -25,10 +26,11 @@ from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counters import FailureLimit, WorkCounters
 from torchtitan_diloco.semi_sync.data.assignment import DataAssignment
-from torchtitan_diloco.semi_sync.data.budget import BudgetTracker, MergedTokens
+from torchtitan_diloco.semi_sync.data.budget import BudgetTracker
 from torchtitan_diloco.semi_sync.data.counted_data import CountedData
 from torchtitan_diloco.semi_sync.data.leased import DUPLICATE, LeasedData
 from torchtitan_diloco.semi_sync.data.missing import SourceWatch
+from torchtitan_diloco.semi_sync.data.run_tokens import MergedTokens, RunTokens
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.entry.plan import CatchUp
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
@@ -37,7 +39,7 @@ from torchtitan_diloco.semi_sync.guard.loss import LossGuard
 from torchtitan_diloco.semi_sync.live_config import LiveConfig, OwnStages
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import partition
-from torchtitan_diloco.semi_sync.pending import PendingSync, SentSnapshots
+from torchtitan_diloco.semi_sync.pending import PendingSync, SentSnapshots, SyncState
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.semi_sync.session import Session
 from torchtitan_diloco.store.amendment_requests import asked
@@ -62,6 +64,8 @@ class LoopState:
     """The amendments that a branch inherits."""
     taken = 0
     """Number of times the island loaded another island's state, which may have moved it back to an earlier step."""
+    step_tokens = 0
+    """The tokens of the island's latest inner step."""
     rollbacks: tuple[Rollback, ...] = ()
     is_reopened = False
     """Whether the island had completed the run, and has stopped before it could follow a rollback."""
@@ -79,6 +83,7 @@ class LoopState:
         self.clock = SlotClock(config.sync_every, setup.steps, len(self.fragments), setup.sync_every)
         self.clock = self.clock.with_budget(Budget.of(setup.tokens, config.overlap, config.traits.hub_clock))
         self.budget = BudgetTracker(setup, setup.tokens) if setup.tokens else None
+        self.run_tokens = RunTokens([f.numel for f in self.fragments], config.num_islands)
         self.optimizer = with_lr_factors(optimizer or self._make_optimizer(), config.merge, self.fragments)
         self.counters = WorkCounters(len(self.fragments))
         self.next_slot = 0  # to send
@@ -101,6 +106,7 @@ class LoopState:
         )
         self._source_watch = SourceWatch(setup, self.live_config)
         self.trains_through_faults = config.trains_through_faults(is_elastic=self.data.is_leased)
+        self.trains_every_step = not (self.budget or config.keep_pace)
         self.activity = Activity() if self.trains_through_faults and self.group.is_gateway else None
         self.session: Session | None = None
         if self.group.is_gateway:
@@ -164,14 +170,21 @@ class LoopState:
     def anchor(self, index: int) -> torch.Tensor | None:
         return self.outer.states[index].anchor if self.outer else None
 
-    def take_over(self, flight: PendingSync) -> None:
-        """Mix the anchor of a committed slot into the local parameters, and keep the steps since the sync's snapshot."""
+    def take_over(self, flight: PendingSync, *, overlaps: bool = False) -> None:
+        """Mix the anchor of a committed slot into the local parameters, and keep the steps since the sync's snapshot.
+
+        If the result ``overlaps`` those steps, both have made the same progress, and their sum would go twice as far.
+        The local parameters then move halfway to the anchor instead, as if one slot had merged both.
+        """
         index = flight.fragment
         alpha = self.setup.config.mix_alpha
         snapshot = flight.snapshot
         # A token budget can end the run at a slot that was sent earlier. No delta would carry the steps since.
         if snapshot is None or (flight.sent and self.is_final(flight.slot)):
             self.begin_at_anchor(index, alpha)
+        elif overlaps:
+            self.data_path.load(self.fragments[index], self.anchor(index), 0.5)
+            self.counters.add(index, -snapshot.steps, -snapshot.tokens)
         else:
             fragment = self.fragments[index]
             old = self.data_path.fetch(fragment, flight.anchor) if flight.is_empty else snapshot.values
@@ -208,7 +221,9 @@ class LoopState:
         """
         indices = range(len(self.fragments))
         for flight in self.flights:
-            flight.overdue = None  # snapshot again from the reset weights
+            flight.at_due = None  # snapshot again from the reset weights
+            if flight.is_overdue:
+                flight.state = SyncState.OPEN
         for index in indices:
             self.begin_at_anchor(index)
         self.snapshots.restart(self.flights, indices)
@@ -249,16 +264,21 @@ class LoopState:
 
     def count_step(self, tokens: int) -> None:
         """Add an inner step to each fragment's counters, which determine the merge weights."""
+        self.step_tokens = tokens
         self.counters.count_step(tokens)
         self.token_account.train(tokens)
         self.data.stepped(self.outer)
 
-    def follow_run(self, agreed: tuple[Amendment, ...], merged: MergedTokens | None = None) -> None:
-        """Apply the run's adopted amendments and, unless None, its merged tokens."""
+    def follow_run(
+        self, agreed: tuple[Amendment, ...], merged: MergedTokens | None = None, sent_at: int = 0
+    ) -> None:
+        """Apply the run's adopted amendments and, unless None, its merged tokens (see ``RunTokens.follow``)."""
         self.live_config.follow(agreed)
         self.clock = self.clock.amended(agreed)
         if self.budget:
-            self.budget.follow(self.clock, agreed, merged)
+            if merged:
+                self.run_tokens.follow(self.clock, merged, sent_at)
+            self.budget.follow(self.clock, agreed, self.run_tokens.merged)
         if self.outer:
             self.live_config.report_stages(self.clock, self.outer.inherited_tokens)
 
@@ -284,18 +304,45 @@ class LoopState:
         flight = next((flight for flight in self.flights if flight.fragment == index), None)
         tokens = self.counters.tokens[index]
         rebased = tokens - flight.sent.tokens if flight and flight.sent else 0
-        if flight and flight.landed:
+        if flight and flight.has_landed:
             return rebased  # the result will replace the other steps
         return max(tokens, self.token_account.in_flight(index) + rebased)
 
-    def has_trained_enough(self) -> bool:
-        """Return whether the pending work will spend the token budget. False except on the gateway."""
-        if self.budget is None or self.outer is None or self.clock.steps != ENDLESS:
+    def estimated_tokens(self, step: int) -> int:
+        """Return the tokens that all islands have trained after ``step``, in a run with a token budget."""
+        return self.run_tokens.estimate(step, self.counters.tokens)
+
+    def _has_reached(self, tokens: int, step: int) -> bool:
+        """Return whether the run has trained that many tokens. Gateway only, since it alone knows the deltas in flight."""
+        # A decoupled island's counters leave those out, and a slow link delays them past the slots that they answer.
+        own = [self.unmerged_tokens(index) for index in range(len(self.fragments))]
+        return self.run_tokens.estimate(step, own, self.step_tokens) >= tokens
+
+    def has_trained_enough(self, step: int) -> bool:
+        """Return whether the pending work will spend the token budget. Gateway only."""
+        if self.budget is None or self.clock.steps != ENDLESS:
             return False
-        sizes = [fragment.numel for fragment in self.fragments]
-        own = merged_tokens([fragment.merged for fragment in self.token_account.fragments], sizes)
-        unmerged = merged_tokens([self.unmerged_tokens(index) for index in range(len(sizes))], sizes)
-        return self.budget.is_covered(self.outer.merged_tokens, own, unmerged, len(sizes))
+        return self._has_reached(self.budget.tokens, step)
+
+    def exceeds_unmerged_share(self, step: int, slot: int) -> bool:
+        """Return whether the steps since ``slot`` was due are as much of the run as may stay unmerged. Gateway only."""
+        overdue_steps = step - self.clock.due(slot)
+        if overdue_steps < UNMERGED_INTERVALS * self.own_interval(slot):
+            return False
+        if self.budget is None:
+            return overdue_steps >= UNMERGED_SHARE * self.clock.last_step
+        return self._has_reached(self.run_tokens.merged + int(UNMERGED_SHARE * self.budget.tokens), step)
+
+    def delays_stage(self, step: int, slot: int) -> bool:
+        """Return whether further steps without the result of ``slot`` would belong to the next stage. Gateway only.
+
+        Only merges can begin that stage. It may be one sync interval late, so that a short fault makes nobody wait.
+        """
+        is_late = step - self.clock.due(slot) >= self.setup.config.overlap + self.own_interval(slot)
+        if not (is_late and self.budget and self.outer):
+            return False
+        threshold = self.live_config.next_threshold(slot, self.outer.inherited_tokens)
+        return threshold is not None and self._has_reached(threshold, step)
 
     def count_lost(self, cause: Cause, fragments: Sequence[int] | None = None) -> None:
         """Attribute to ``cause`` the pending tokens that these fragments, by default all, no longer hold."""
@@ -304,7 +351,7 @@ class LoopState:
 
     def has_open_slots(self) -> bool:
         """Return whether the outcome of a pending sync is still unknown."""
-        return any(not flight.landed for flight in self.flights)
+        return any(not flight.has_landed for flight in self.flights)
 
     def is_final(self, slot: int) -> bool:
         """Return whether the run has no later slot for the same fragment."""

@@ -24,13 +24,14 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
-from torchtitan_diloco.semi_sync.data.budget import MergedTokens, tokens_before
+from torchtitan_diloco.semi_sync.data.budget import tokens_before
+from torchtitan_diloco.semi_sync.data.run_tokens import MergedTokens
 from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.entry.ranks import Entry
 from torchtitan_diloco.semi_sync.guard.corrections import Corrections
 from torchtitan_diloco.semi_sync.loop_state import LoopState
-from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.pending import PendingSync, SyncState
 from torchtitan_diloco.semi_sync.session import Session
 
 
@@ -113,7 +114,7 @@ class OuterLoop(SemiSync):
         loop = self.loop
         if loop.budget is None:
             return self.progress(step)
-        return loop.budget.schedule_step(loop.clock, step, loop.counters.tokens)
+        return loop.budget.schedule_step(loop.estimated_tokens(step))
 
     def lr_scale(self) -> float:
         return self.loop.lr_scale()
@@ -148,6 +149,9 @@ class OuterLoop(SemiSync):
     def leave(self, reason: str) -> None:
         loop = self.loop
         buffer_pool.release()
+        if reason == "done" and loop.budget and self.outer and not self._left:
+            spent = min(loop.budget.tokens, self.outer.merged_tokens)
+            loop.live_config.report_missed_stages(loop.clock, spent, self.outer.inherited_tokens)
         loop.token_account.close(reason)
         if loop.session:
             loop.session.leave(reason)
@@ -202,11 +206,11 @@ def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], di
         "sync_every": _sync_intervals(loop),
         "founders": loop.data.founders,
         # An open slot needs no entry: its progress is still in the weights and the counters.
-        "landed": [(f.slot, f.fragment, f.apply_at) for f in loop.flights if f.landed],
+        "landed": [(f.slot, f.fragment, f.apply_at) for f in loop.flights if f.has_landed],
         **sent,
         "recipients": session.recipients,
         "account": loop.token_account.state(),
-        **({"merged": loop.budget.merged} if loop.budget else {}),
+        **({"run_tokens": loop.run_tokens.state()} if loop.budget else {}),
         "guard": session.guard.state() | loop.loss_guard.state(),
         **loop.rewarm.state(),
         **({"lr_scales": scales} if any(scales) else {}),
@@ -245,7 +249,12 @@ def _restore_loop(
     agreed = agreed_in(outer)
     loop.live_config.restore(agreed)
     loop.live_config.generation = generation_of(outer)
-    loop.follow_run(agreed, MergedTokens(*own["merged"]) if "merged" in own else None)
+    if "run_tokens" in own:
+        loop.run_tokens.restore(own["run_tokens"])
+        loop.follow_run(agreed)
+    else:  # the estimate begins with the run's mean tokens per step
+        tokens = tuple(entry["tokens"] for entry in outer["fragments"])
+        loop.follow_run(agreed, MergedTokens(tokens, loop.next_slot))
 
 
 def _restore_own(
@@ -253,7 +262,8 @@ def _restore_own(
 ) -> None:
     loop.counters.restore(own["steps"], own["tokens"])
     loop.flights = [
-        PendingSync(slot, index, apply_at, landed=True) for slot, index, apply_at in own.get("landed", ())
+        PendingSync(slot, index, apply_at, state=SyncState.LANDED)
+        for slot, index, apply_at in own.get("landed", ())
     ]
     loop.snapshots.restore(own, tensors, loop.flights)
     loop.data.restore(own)

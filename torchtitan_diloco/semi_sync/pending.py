@@ -4,12 +4,13 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Any
+from enum import Enum, auto
+from typing import Any, NamedTuple
 
 import torch
 
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.island.data_path import DataPath, completed, gathered
+from torchtitan_diloco.island.data_path import DataPath, gathered
 from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.outliers import DeltaReport
@@ -23,11 +24,34 @@ SENT_KEY = "sent"
 """The snapshots' entry in a checkpoint's description, and the prefix of their tensors."""
 
 
-@dataclass(frozen=True, slots=True)
-class OverdueSnapshot:
-    """A fragment's local state at the step after which a result keeps the island's progress.
+class SyncState(Enum):
+    """Where a pending sync is in its life. ``docs/architecture.md`` draws the transitions."""
 
-    That is the step at which an unreachable result was due or, with ``semi_sync.apply = "rebase"``, that of the send.
+    OPEN = auto()
+    """The outcome is unknown, and the island will wait for it when it is due."""
+    OVERDUE = auto()
+    """The result was due, and the island trains on without it."""
+    LANDED = auto()
+    """The slot committed while the island was stopping. The next job applies the result at the usual step."""
+    WITHDRAWN = auto()
+    """A stop has taken the delta back. The sync is kept only in case the run has merged it all the same."""
+
+
+class Content(Enum):
+    """What the island has put into a slot. This never changes."""
+
+    DELTA = auto()
+    WITHHELD = auto()
+    """Nothing, because the guard doubts the island's progress."""
+    EMPTY = auto()
+    """Nothing, because an outage has taken the island past the slot. Its few steps stay on top of any result."""
+    POSTPONEMENT = auto()
+    """Like ``EMPTY``, but the island holds the steps of the outage, and has the slot merge no other delta either."""
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A fragment's local state at the step after which a result keeps the island's progress.
 
     Attributes:
         values: This rank's shards of the fragment.
@@ -39,62 +63,95 @@ class OverdueSnapshot:
     tokens: int
 
 
+class Measurement(NamedTuple):
+    """What encoding has found out: whether the delta and its moments are finite, and the delta's norm."""
+
+    finite: bool
+    report: DeltaReport | None
+
+
+@dataclass(slots=True)
+class Submission:
+    """The gateway's record of a pending sync. The data path only completes its two futures.
+
+    Attributes:
+        measured: Completes before ``offered``, unless that fails.
+        offered: Completes when the transport has the payload.
+        resets: ``DeltaGuard.resets`` at the send.
+        polled_s, late_s: The wait for the outcome, and the part of it before each island had sent.
+        awaited_at: The ``time.monotonic()`` at which the island first asked for the outcome.
+    """
+
+    measured: Future[Measurement]
+    offered: Future[None]
+    resets: int
+    polled_s: float = 0.0
+    late_s: dict[int, float] = field(default_factory=dict)
+    awaited_at: float | None = None
+
+
 @dataclass(slots=True)
 class PendingSync:
-    """A slot that this island has sent and not yet applied.
-
-    Every rank has its own copy, in the training thread. On the gateway, the data path writes ``finite`` and ``report``
-    until ``offered`` is done. The other ranks learn ``finite`` with the outcome.
+    """A slot that this island has sent and not yet applied. Every rank has a copy, which only its training thread uses.
 
     Attributes:
         apply_at: The inner step after which the result is applied.
+        sent_at: The inner step after which it was sent, or 0 if that is unknown.
+        steps: The inner steps in its delta.
         version: Version of the anchor that the delta is based on.
         stall_s: Time that training was blocked on this slot.
-        finite: Whether the delta and its moments have only finite values.
-        landed: Whether the slot was committed but not applied when the island stopped.
-        overdue: Set once training continues without the result.
-        offered: On the gateway, completes when the transport has the payload and ``finite`` is known.
-        report, resets: On the gateway, the delta's norm and ``DeltaGuard.resets`` when it was sent.
-        withheld: Whether the guard keeps the island's progress out of the slot.
-        is_empty: Whether it has no delta, because a later slot carries an outage. A result keeps all progress then.
-        anchor: On the gateway, the anchor from which the progress of an empty sync counts.
-        vouched: ``Verdict.vouched`` when it was sent.
+        finite: Whether the delta and its moments have only finite values. The ranks learn that with the outcome.
         sent: With ``semi_sync.apply = "rebase"``, the fragment as it was sent. A withheld sync has none.
+        at_due: If it has no other snapshot, the fragment as it was when the result became overdue.
         stored: ``sent`` as a flat tensor, once it is gathered for a checkpoint. Empty except on the gateway.
-        withdrawn: Whether the sync is kept only in case the run has merged it despite a stop.
-        polled_s, late_s: On the gateway, the wait for the outcome, and the part of it before each island had sent.
-        awaited_at: On the gateway, the ``time.monotonic()`` at which the island first asked for the outcome.
+        anchor: On the gateway, the anchor from which the progress of an empty sync counts.
+        submission: None on the other ranks, and after a restart.
     """
 
     slot: int
     fragment: int
     apply_at: int
+    content: Content = Content.DELTA
+    state: SyncState = SyncState.OPEN
+    sent_at: int = 0
+    steps: int = 0
     version: int = 0
     stall_s: float = 0.0
     finite: bool = True
-    landed: bool = False
-    overdue: OverdueSnapshot | None = None
-    offered: Future[None] = field(default_factory=completed, compare=False)
-    report: DeltaReport | None = field(default=None, compare=False)
-    resets: int = 0
-    withheld: bool = False
-    is_empty: bool = False
-    anchor: torch.Tensor | None = field(default=None, compare=False)
-    vouched: bool = False
-    sent: OverdueSnapshot | None = field(default=None, compare=False)
+    sent: Snapshot | None = field(default=None, compare=False)
+    at_due: Snapshot | None = field(default=None, compare=False)
     stored: torch.Tensor | None = field(default=None, compare=False)
-    withdrawn: bool = False
-    polled_s: float = field(default=0.0, compare=False)
-    late_s: dict[int, float] = field(default_factory=dict, compare=False)
-    awaited_at: float | None = field(default=None, compare=False)
+    anchor: torch.Tensor | None = field(default=None, compare=False)
+    submission: Submission | None = field(default=None, compare=False)
 
     @property
-    def snapshot(self) -> OverdueSnapshot | None:
+    def is_overdue(self) -> bool:
+        return self.state is SyncState.OVERDUE
+
+    @property
+    def has_landed(self) -> bool:
+        return self.state is SyncState.LANDED
+
+    @property
+    def is_withheld(self) -> bool:
+        return self.content is Content.WITHHELD
+
+    @property
+    def is_empty(self) -> bool:
+        return self.content in (Content.EMPTY, Content.POSTPONEMENT)
+
+    @property
+    def snapshot(self) -> Snapshot | None:
         """The state since which the result keeps the island's progress; None if it keeps none."""
         if self.is_empty:
             # Its values are those of ``anchor``, which the ranks fetch only if there is a result.
-            return OverdueSnapshot({}, steps=0, tokens=0)
-        return self.sent or self.overdue
+            return Snapshot({}, steps=0, tokens=0)
+        return self.sent or self.at_due
+
+    def is_postponed_by(self, outcome: Outcome) -> bool:
+        """Return whether the slot has merged nothing because a later one carries an outage."""
+        # A slot that has this island's steps can only be empty if another island has postponed it.
+        return outcome.empty and (self.is_empty or self.steps > 0)
 
 
 class SentSnapshots:
@@ -120,7 +177,7 @@ class SentSnapshots:
         """Mark the fragment's present state as the beginning of the progress that its result keeps. Return the values."""
         index = flight.fragment
         values = self._path.parameters.stage(self._fragments[index])
-        flight.sent = OverdueSnapshot(values, self._counters.steps[index], self._counters.tokens[index])
+        flight.sent = Snapshot(values, self._counters.steps[index], self._counters.tokens[index])
         flight.stored = None
         self._forget_withdrawn([index])
         return values
@@ -131,13 +188,13 @@ class SentSnapshots:
         for flight in flights:
             if flight.sent and flight.fragment in indices:
                 self.take(flight)
-                if flight.landed:  # every checkpoint has to hold its snapshot
+                if flight.has_landed:  # every checkpoint has to hold its snapshot
                     self._store(flight)
 
     def withdraw(self, flight: PendingSync) -> None:
         """Keep the snapshot of a sync whose outcome the next job will learn."""
         if flight.sent:
-            flight.withdrawn = True
+            flight.state = SyncState.WITHDRAWN
             self.withdrawn.append(flight)
 
     def _forget_withdrawn(self, indices: Collection[int]) -> None:
@@ -180,12 +237,12 @@ class SentSnapshots:
         for slot, index, version, steps, tokens in saved["slots"]:
             flight = by_slot.get(slot) or PendingSync(slot, index, apply_at=0)
             flight.version = version
-            flight.sent = OverdueSnapshot({}, steps, tokens)
+            flight.sent = Snapshot({}, steps, tokens)
             flight.stored = tensors.get(f"{SENT_KEY}.{index}", torch.empty(0))
             is_whole = flight.stored.numel() == self._fragments[index].numel
             if self._path.parameters.group.is_gateway and not is_whole:
                 raise ValueError(f"its tensor {SENT_KEY}.{index} is missing or has the wrong size")
-            if not flight.landed:
+            if not flight.has_landed:
                 self.withdraw(flight)
 
     def resume(self, landed: Iterable[PendingSync], joins: int) -> None:
@@ -196,7 +253,7 @@ class SentSnapshots:
         for flight in (*landed, *self.withdrawn):
             if flight.sent and flight.stored is not None:
                 values = self._path.fetch(self._fragments[flight.fragment], flight.stored)
-                flight.sent = OverdueSnapshot(values, flight.sent.steps, flight.sent.tokens)
+                flight.sent = Snapshot(values, flight.sent.steps, flight.sent.tokens)
 
 
 def trace_round(

@@ -42,7 +42,7 @@ from torchtitan_diloco.semi_sync.entry.histories import RollbackRequests, Saved,
 from torchtitan_diloco.semi_sync.entry.plan import StateChange, find_change
 from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard
 from torchtitan_diloco.semi_sync.guard.merge_watch import MergeWatch
-from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.pending import PendingSync, SyncState
 from torchtitan_diloco.store.amendment_requests import ask_again
 from torchtitan_diloco.store.events import NOT_JOINED
 from torchtitan_diloco.store.rollbacks import record_loss
@@ -332,7 +332,7 @@ class Session:
         codec = self._setup.config.codec
         is_sparse = codec.wire == "topk_2bit" or codec.error_decay != 1
         for index in change.changed:
-            if is_sparse and index in change.late and not sent[index].withdrawn:
+            if is_sparse and index in change.late and sent[index].state is not SyncState.WITHDRAWN:
                 slot = sent[index].slot
                 self.wire.settle(index, slot, committed=False, counted=slot in change.counted)
                 self.wire.merge.reset(index)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.device_clock import Stopwatch
 from torchtitan_diloco.observe.token_counts import Cause
-from torchtitan_diloco.outer.outage import Outage
+from torchtitan_diloco.outer.outage import Outage, is_carried
 from torchtitan_diloco.outer.slots import IDLE_STRIDES, LATE_STEPS, slots_in_flight, stride
 from torchtitan_diloco.semi_sync.base import log_skipped_steps
 from torchtitan_diloco.semi_sync.entry.plan import Situation
@@ -18,7 +18,7 @@ from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.guard.corrections import Corrections
 from torchtitan_diloco.semi_sync.guard.loss import Verdict
 from torchtitan_diloco.semi_sync.loop_state import LoopState
-from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
+from torchtitan_diloco.semi_sync.pending import PendingSync, Snapshot, SyncState
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
 from torchtitan_diloco.semi_sync.streaming_gateway import StreamingGateway
 from torchtitan_diloco.util.durations import usual_s
@@ -112,7 +112,7 @@ class StreamingLoop:
         gateway: None on the other ranks.
         rebases: Whether results keep the steps that were trained since their sends.
         withdrawn: Whether a slot was withdrawn because the island is draining.
-        last_empty_slot: The latest that the island has sent without a delta because it had passed it.
+        last_empty_slot: The latest that this island or another has left empty because an outage had taken it past it.
         unbooked_s: The time that the guard has blocked training since the last slot was recorded.
     """
 
@@ -130,6 +130,7 @@ class StreamingLoop:
         self.withdrawn = False
         self.last_empty_slot: int | None = None
         self.unbooked_s = 0.0
+        self._may_skip_until = 0
 
     def keep_up(self, step: int) -> int:
         """Return the step to continue from. Skipped steps do not count towards the merge weight.
@@ -158,27 +159,36 @@ class StreamingLoop:
 
     def _follow_fastest(self, pace: PaceKeeper, step: int) -> int:
         loop = self._loop
-        # The others report it if they get past a slot that this island has yet to send, except without the hub.
-        is_overdue = any(flight.overdue for flight in loop.flights)
-        is_cut_off = is_overdue and self._calls.ask(lambda gateway: gateway.transport.is_cut_off)
+        # The others report it if they get past a slot that this island has yet to send, except in an outage.
+        is_overdue = any(flight.is_overdue for flight in loop.flights)
+        # Under a budget, a skipped step costs nothing, and the estimate of the run's tokens needs the others' steps.
+        is_cut_off = is_overdue and (
+            bool(loop.budget) or self._calls.ask(lambda gateway: gateway.transport.is_cut_off)
+        )
         limit = loop.clock.last_step if is_cut_off else loop.clock.due(loop.next_slot)
         return self._skip_to(step, pace.end_step(step, limit))
 
     def _follow_outage(self, step: int) -> int:
         """Skip the steps that other islands have trained meanwhile. They would otherwise wait for those at a later slot."""
         loop = self._loop
-        is_overdue = any(flight.overdue for flight in loop.flights)
+        is_overdue = any(flight.is_overdue for flight in loop.flights)
 
         def follow(gateway: StreamingGateway) -> tuple[int, float]:
             assert loop.activity is not None
             loop.activity.interval = loop.own_interval(loop.next_slot)
-            outage = gateway.follow_outage(Outage(passed=loop.clock.progress(step)) if is_overdue else None)
+            outage = gateway.follow_outage(
+                step, Outage(passed=loop.clock.progress(step)) if is_overdue else None
+            )
             # A hub that has dropped the island tells it the others' step only after it has rejoined.
             has_stalled = not gateway.transport.is_cut_off and loop.activity.take_stall()
             return outage.passed, loop.activity.step_s if has_stalled else 0.0
 
         passed, stalled_step_s = self._calls.ask(follow)
-        reached = max(step, loop.clock.own_step(passed))
+        # Where steps end the run, a skipped step is never trained, so only an island that has stalled gives up any.
+        if stalled_step_s:  # the others' reports may take some steps to arrive
+            self._may_skip_until = step + loop.own_interval(loop.next_slot)
+        may_skip = step < self._may_skip_until or not loop.trains_every_step
+        reached = max(step, loop.clock.own_step(passed)) if may_skip else step
         # A slower island skips a few steps after each of its own, which is not worth a warning.
         if reached - step > loop.own_interval(loop.next_slot):
             log_skipped_steps(loop.setup, step, reached, "the other islands have trained on during an outage")
@@ -191,6 +201,7 @@ class StreamingLoop:
         loop = self._loop
         loop.loss_guard.skip(reached - step)
         results = sum(self.is_due(flight, reached) for flight in loop.flights)
+        # The guard must not compare the losses from before the skip with anchors that are mostly newer.
         if results > max(1, len(loop.fragments) / 2):
             loop.loss_guard.outdate()
         return reached
@@ -209,6 +220,7 @@ class StreamingLoop:
             return False
         if loop.flights and not loop.data.may_send_ahead(loop.outer):
             return False
+        # A signal may reach only one rank, and a send is a collective.
         self.withdrawn = loop.group.any(loop.setup.drain.is_set(exchange=True))
         return not self.withdrawn
 
@@ -216,7 +228,7 @@ class StreamingLoop:
         """Return whether a slot that an outage has delayed must follow the deltas in flight."""
         loop = self._loop
         deltas = sum(not flight.is_empty for flight in loop.flights)
-        if not (deltas and any(flight.overdue for flight in loop.flights)):
+        if not (deltas and any(flight.is_overdue for flight in loop.flights)):
             return False
         # Each delta takes memory. One that spends the budget could also make an empty slot its fragment's last.
         usual = slots_in_flight(loop.setup.config.overlap, len(loop.fragments), loop.own_interval(slot))
@@ -226,7 +238,7 @@ class StreamingLoop:
         """Return whether an outage has taken the island so far past a slot that the fragment's next one is nearer.
 
         Such a slot stays empty, and one later delta carries the outage. Each would otherwise take a whole transfer and an
-        outer step for a few inner steps.
+        outer step for a few inner steps. The islands' steps differ, so one that holds the outage postpones the slot for all.
         """
         loop = self._loop
         if loop.loss_guard.verdict.action == "defer":  # the guard has delayed the slot, and must judge it
@@ -237,8 +249,29 @@ class StreamingLoop:
         is_carrying = 1 < since_empty <= len(loop.fragments)
         if not (loop.trains_through_faults and is_late) or loop.is_final(slot) or is_carrying:
             return False
-        # An empty slot can take minutes with a spool, whose island does not skip ahead and may be given the samples.
-        return self._calls.ask(lambda gateway: gateway.transport.is_prompt)
+
+        def announce(gateway: StreamingGateway) -> bool:
+            # An empty slot can take minutes with a spool, whose island does not skip ahead and may be given the samples.
+            if not gateway.transport.is_prompt:
+                return False
+            # The others must skip to this step, which a job that has resumed after the outage has not told them yet.
+            gateway.follow_outage(step, Outage(passed=loop.clock.progress(step)))
+            return True
+
+        return self._calls.ask(announce)
+
+    def overlaps(self, flight: PendingSync, outcome: Outcome) -> bool:
+        """Return whether a result holds the other islands' part of an outage, and the local weights still hold this one's.
+
+        A postponement prevents that, unless this island had sent the slot before the outage and another only after it.
+        """
+        loop = self._loop
+        snapshot = flight.snapshot
+        if not outcome.is_carried or snapshot is None:
+            return False
+        interval = loop.own_interval(flight.slot)
+        kept_steps = loop.counters.steps[flight.fragment] - snapshot.steps
+        return is_carried(kept_steps, interval) and not is_carried(flight.steps, interval)
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True) -> Verdict:
         """Judge the loss as ``Corrections`` does, and keep progress that is withheld at the end out of the final weights."""
@@ -264,12 +297,12 @@ class StreamingLoop:
 
     def await_result(self, flight: PendingSync, step: int, at_once: bool) -> Outcome:
         """Wait for a slot's outcome. During an outage it is "open", unless training cannot or need not continue."""
-        if flight.landed:
+        if flight.has_landed:
             return Outcome(flight.slot, "committed")
         loop = self._loop
         # If the slot reassigns shards, training past it would read samples that go to other islands.
         awaits_shards = loop.data.reassigns and (loop.data.has_shards or not loop.trains_through_faults)
-        patient = loop.has_trained_enough() or at_once or awaits_shards
+        patient = at_once or awaits_shards
 
         def poll() -> tuple[Outcome, bool] | None:
             outcome = self._calls.target.poll(flight, step, patient)
@@ -290,13 +323,15 @@ class StreamingLoop:
         """
         due = [flight for flight in self._loop.flights if self.is_due(flight, step)]
         for flight in due:
-            if flight.overdue is None:
-                flight.overdue = flight.snapshot or self._snapshot(flight.fragment)
+            if flight.snapshot is None:
+                flight.at_due = self._snapshot(flight.fragment)
+            if flight.state is SyncState.OPEN:
+                flight.state = SyncState.OVERDUE
 
-    def _snapshot(self, index: int) -> OverdueSnapshot:
+    def _snapshot(self, index: int) -> Snapshot:
         loop = self._loop
         values = loop.parameters.stage(loop.fragments[index])
-        return OverdueSnapshot(values, loop.counters.steps[index], loop.counters.tokens[index])
+        return Snapshot(values, loop.counters.steps[index], loop.counters.tokens[index])
 
     def heal(self, flight: PendingSync, step: int) -> tuple[int, bool]:
         """Heal after a slot has found the island behind. Return the step to continue from, and whether the slot is open."""
@@ -325,14 +360,16 @@ class StreamingLoop:
         """Account for an outcome that the weights have followed, and reset the island if its delta was unusable."""
         loop = self._loop
         # Only a slot that had work to merge counts towards semi_sync.max_failed_slots.
-        had_work = loop.counters.steps[flight.fragment] > 0 and not flight.withheld
+        had_work = loop.counters.steps[flight.fragment] > 0 and not flight.is_withheld
         rejected = self._is_rejected(outcome)
         if outcome.status == "committed":
             self._account_for_commit(flight, outcome)
         elif outcome.status == "withdrawn":
             self.withdrawn = True
-            loop.next_slot = min(loop.next_slot, flight.slot)
+            loop.next_slot = min(loop.next_slot, flight.slot)  # the next job sends it again
             loop.snapshots.withdraw(flight)
+        if is_postponed := flight.is_postponed_by(outcome):
+            self.last_empty_slot = max(flight.slot, self.last_empty_slot or 0)
         non_finite = outcome.status in ("committed", "failed") and not flight.finite
         if non_finite:
             loop.reset_damaged("non_finite")
@@ -340,21 +377,21 @@ class StreamingLoop:
         if not owns_samples:
             loop.reset_after_lost_lease()
         # A withdrawn slot has no result yet, and the previous job has recorded a landed one.
-        if outcome.status != "withdrawn" and not flight.landed:
+        if outcome.status != "withdrawn" and not flight.has_landed:
             self._record_round(flight, outcome, flight.stall_s + loop.stalls.stall_since(began))
         # Both of these can end the job, so they follow the record.
         if rejected:
             self._corrections.reset_rejected()
         has_failed = outcome.status == "failed"
         # Empty slots follow every slow failure, and must not end the series.
-        if not (flight.is_empty and has_failed):
+        if not (is_postponed or (flight.is_empty and has_failed)):
             loop.failure_limit.record(failed=had_work and has_failed, reason=outcome.reason)
 
     def _account_for_commit(self, flight: PendingSync, outcome: Outcome) -> None:
         """Count the tokens that a committed slot has lost, and follow what it has decided."""
         loop = self._loop
         index = flight.fragment
-        if flight.withheld:
+        if flight.is_withheld:
             loop.loss_guard.miss_slot()
             loop.count_lost("rejected", [index])
         elif flight.finite and not self._is_rejected(outcome):  # otherwise the reset counts the tokens
@@ -363,7 +400,7 @@ class StreamingLoop:
             loop.setup.request_checkpoint()
         if outcome.asked or loop.budget:
             amendments = loop.session_calls.ask(lambda session: session.state.amendments)
-            loop.follow_run(amendments, loop.tokens_of_run())
+            loop.follow_run(amendments, loop.tokens_of_run(), flight.sent_at)
 
     def _record_round(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
         if self.gateway:
@@ -387,7 +424,7 @@ class StreamingLoop:
 
         - Withdrawn: the delta's progress stays in the saved weights. The next job sends the slot again, unless the other
           islands have committed the fragment meanwhile. Their anchor then replaces that progress.
-        - Committed all the same: the sync has ``landed``. The checkpoint holds the new anchor, and the next job applies it
+        - Committed all the same: the sync has landed. The checkpoint holds the new anchor, and the next job applies it
           at the usual step, so that the restart does not change the result. A due or unusual result does not land.
         - Failed: the progress stays for the fragment's next slot, as it always does.
 
@@ -403,7 +440,7 @@ class StreamingLoop:
                 self._loop.session.abandon(flight)
         if self._can_land(flight, outcome, step):
             self._record_round(flight, outcome, flight.stall_s)
-            flight.landed = True
+            flight.state = SyncState.LANDED
         return outcome
 
     def _can_land(self, flight: PendingSync, outcome: Outcome, step: int) -> bool:

@@ -109,7 +109,7 @@ def test_the_healthy_islands_pause_for_seconds_and_lose_nothing(tmp_path, fault,
             assert not site.method.loop.token_account.counts().lost
         for site in filter(lambda site: site.is_running, run.sites):
             assert run.merged_at[site.island.id] > run.clock.now - 1.5 * EVERY
-            assert not any(flight.overdue for flight in site.method.loop.flights), "the backlog is gone"
+            assert not any(flight.is_overdue for flight in site.method.loop.flights), "the backlog is gone"
         run.require_one_history()
 
 

@@ -4,18 +4,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.semi_sync.data.budget import BudgetTracker, MergedTokens
+from torchtitan_diloco.semi_sync.data.budget import BudgetTracker
 
 STEPS, BRANCH, BUDGET = 10_000, 6000, 10_000
 
 
 def share_of_the_decay(configured, merged):
-    setup = SimpleNamespace(steps=STEPS, cooldown_start=BRANCH, config=SimpleNamespace(num_islands=2))
+    setup = SimpleNamespace(steps=STEPS, cooldown_start=BRANCH)
     tracker = BudgetTracker(setup, configured)
-    tracker.tokens, tracker.merged = BUDGET, MergedTokens(merged, 0)
+    tracker.tokens = BUDGET
     start = STEPS * BRANCH // configured  # where ``with_cooldown`` lets this island's schedule decay
-    return (tracker.schedule_step(SlotClock(10, STEPS), 0, [0]) - start) / (STEPS - start)
+    return (tracker.schedule_step(merged) - start) / (STEPS - start)
 
 
 @pytest.mark.parametrize("configured", [BRANCH + 1000, BUDGET])

@@ -11,14 +11,14 @@ from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.data.assignment import DataMove, Sharing
 from torchtitan_diloco.semi_sync.entry.plan import IslandFacts, RunFacts, Situation, StateChange, plan_entry
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import resumed_step
-from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.pending import PendingSync, SyncState
 
 ISLAND = IslandFacts(step=10, next_slot=5, clock=SlotClock(4, 40, 2), sharing=Sharing.PERMANENT_SHARDS)
 MEMBER = Joined(16)
 JOINER = Joined(16, new_member=True)
 AT_HUB = replace(JOINER, receipts=Receipts(since=0))
 OPEN = PendingSync(4, 0, apply_at=11)
-LANDED = PendingSync(4, 0, apply_at=11, landed=True)
+LANDED = PendingSync(4, 0, apply_at=11, state=SyncState.LANDED)
 BOTH = [0, 1]
 
 

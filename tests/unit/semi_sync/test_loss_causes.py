@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from torchtitan_diloco.outer.history.rollback import Rollback
-from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
+from torchtitan_diloco.semi_sync.data.token_account import HISTORY, MergeTotal, TokenAccount
 from torchtitan_diloco.store.events import Trace
 
 
@@ -22,3 +22,16 @@ def test_purged_checkpoints_are_not_blamed_on_an_earlier_rollback(tmp_path, gene
         account.close("drain")
         trace.close()
     assert account.counts().lost == {cause: 100}
+
+
+def test_a_total_that_a_rollback_has_estimated_too_high_adds_no_trained_tokens():
+    account = TokenAccount(Trace(None, 0, "job"), "run", [1])
+    (fragment,) = account.fragments
+    # The first three merges had a token each. Interpolation spreads those of the large fourth over them.
+    fragment.history = [MergeTotal(4 + i, "known", 1000 + i) for i in range(HISTORY)]
+    fragment.merged = trained = fragment.history[-1].merged
+    account.train(trained)
+    account.abandon([3])
+    assert fragment.merged > 3
+    account.open([trained - 3])  # a checkpoint holds all the rest
+    assert (account.counts().trained, fragment.merged) == (trained, 3)

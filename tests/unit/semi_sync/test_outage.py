@@ -17,6 +17,7 @@ from torchtitan_diloco.exchange.transport import Joined, Outcome
 from torchtitan_diloco.outer.outage import Outage
 from torchtitan_diloco.outer.outcome import IDLE, Receipt, Receipts
 from torchtitan_diloco.semi_sync import streaming_gateway
+from torchtitan_diloco.semi_sync.pending import Content, SyncState
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
 
@@ -164,7 +165,7 @@ def test_an_overdue_slot_that_no_heal_settles_can_be_encoded_again(then, hub, tm
         method.pause()
         method.send(2)
     (flight,) = method.loop.flights
-    flight.offered.result()  # raises if the earlier proposal is still open
+    flight.submission.offered.result()  # raises if the earlier proposal is still open
     assert flight.slot == 2 and torch.equal(residual(a), before)
 
 
@@ -262,45 +263,110 @@ def ahead_after_outage(hub: Hub, folder: Path, config: SemiSyncConfig = PACED) -
 
 
 @pytest.mark.parametrize("codec", [CodecConfig(), CodecConfig(wire="bf16", error_feedback=True)])
-def test_an_empty_sync_keeps_all_progress_on_top_of_another_island_s_delta(codec, hub, tmp_path):
+def test_an_island_that_is_past_a_slot_postpones_it_for_all(codec, hub, tmp_path):
     a, b = ahead_after_outage(hub, tmp_path, replace(PACED, codec=codec))
     together(a.turns, partial(a.train, 11), partial(b.train, 8))
-    assert [flight.is_empty for flight in a.method.loop.flights] == [True]
-    assert [values(a), values(b)] == [8.0 + 7, 8.0 + 4 * 3]
-    together(a.turns, partial(a.train, 12))
-    assert values(a) == 20.0 + 8 and a.method.loop.counters.steps == [8]
-    together(a.turns, partial(b.train, 12))
-    together(a.turns, partial(a.train, 13))
+    assert [values(a), values(b)] == [8.0 + 7, 8.0 + 4 * 3], (
+        "neither has the other's progress on top of its own"
+    )
+    together(a.turns, partial(a.train, 13), partial(b.train, 13))
     merged = [(each["participants"], each["tokens"]) for each in a.events("round")]
-    assert merged == [([0, 1], 80), ([1], 40), ([0, 1], 120)], "every step is merged once"
-    assert values(b) == pytest.approx(20 + (8 * 8 + 4 * 12) / 12, abs=0.05)
-    assert values(a) == pytest.approx(values(b) + 1)
-    assert not a.method.loop.token_account.counts().lost
+    assert merged == [([0, 1], 80), ([], 0), ([0, 1], 160)], "every step is merged once"
+    assert [values(a), values(b)] == pytest.approx([8 + (8 + 24) / 2 + 1, 8 + (8 + 24) / 2 + 3], abs=0.1)
+    assert not any(each.method.loop.token_account.counts().lost for each in (a, b))
+    assert not b.method.loop.failure_limit.count
 
 
-@pytest.mark.parametrize("is_overdue", [True, False])
-def test_a_heal_that_fetches_the_result_of_an_empty_sync_keeps_all_progress(
-    is_overdue, hub, tmp_path, monkeypatch
-):
-    a, b = ahead_after_outage(hub, tmp_path)
+def with_an_ignored_postponement(hub: Hub, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Learner:
+    """Return island 0 at 15, whose postponement is overdue. Island 1 has merged alone, as if the other were away."""
+    a, b = ahead_after_outage(hub, folder)
+    offer = TurnsTransport.offer
+    monkeypatch.setattr(
+        TurnsTransport,
+        "offer",
+        lambda self, header, *more: offer(self, replace(header, postpones=False), *more),
+    )
     together(a.turns, partial(a.train, 11), partial(b.train, 8))
+    assert [flight.content for flight in a.method.loop.flights] == [Content.POSTPONEMENT]
+    assert [values(a), values(b)] == [15.0, 20.0]
+    return a
+
+
+@pytest.mark.parametrize("state", [SyncState.OVERDUE, SyncState.OPEN])
+def test_a_heal_averages_the_outage_with_a_result_that_was_merged_without_it(
+    state, hub, tmp_path, monkeypatch
+):
+    a = with_an_ignored_postponement(hub, tmp_path, monkeypatch)
     monkeypatch.setattr(TurnsTransport, "outage_of_peers", lambda _: Outage(passed=12))
-    if not is_overdue:  # as if the first poll had found the island behind
-        a.method.loop.flights[0].overdue = None
+    a.method.loop.flights[0].state = state  # the first poll may find the island behind
     hub.forgets = True
     together(a.turns, partial(a.train, 12))
-    assert a.events("heal") and values(a) == 20.0 + 8
+    assert a.events("heal") and values(a) == (16.0 + 20.0) / 2
     assert not a.method.loop.token_account.counts().lost
 
 
-@pytest.mark.parametrize("peer_step, expected", [(7, 8.0 + 7), (8, 20.0 + 7)], ids=["withdrawn", "committed"])
-def test_a_stop_during_an_empty_sync_keeps_all_progress(peer_step, expected, hub, tmp_path):
+@pytest.mark.parametrize("peer_step", [7, 8], ids=["withdrawn", "postponed"])
+def test_a_stop_during_an_empty_sync_keeps_all_progress(peer_step, hub, tmp_path):
     a, b = ahead_after_outage(hub, tmp_path)
     together(a.turns, partial(a.train, 11), partial(b.train, peer_step))
     a.method.setup.trace.step = a.step
     together(a.turns, a.method.pause)
-    assert values(a) == expected and a.method.loop.counters.steps == [7]
+    assert values(a) == 8.0 + 7 and a.method.loop.counters.steps == [7]
     assert not a.method.loop.flights and a.method.next_slot == a.outer.slot
+
+
+def test_an_outage_s_delta_is_averaged_and_stays_out_of_the_momentum(hub, tmp_path):
+    outer = OuterConfig(lr=0.5, momentum=0.5, nesterov=False)
+    train, (a, b) = founded(tmp_path, replace(PACED, outer=outer))
+    train(3)
+    hub.away = True
+    train(18)
+    hub.away = False
+    train(21)
+    before, carried = (each for each in a.events("round") if each["committed"])
+    assert (before["tokens"], carried["tokens"]) == (2 * 4 * 10, 2 * 16 * 10)
+    state = a.outer.states[0]
+    # Slot 0 has the mean delta 8, of which the outer step takes half. The islands then gain 16 and 48.
+    assert state.anchor[0] == 4.0 + 32.0 and not state.momentum.any()
+    assert state.digest == b.outer.states[0].digest
+
+
+def test_a_carried_result_is_averaged_with_an_island_that_had_sent_its_slot_before_the_outage(
+    hub, tmp_path, monkeypatch
+):
+    """Without empty slots, as with a spool, the first late slot carries the outage of the island that is a slot behind."""
+    monkeypatch.setattr(TurnsTransport, "is_prompt", False)
+    train, (a, b) = founded(tmp_path, PACED)
+    train(3)
+    hub.away = True
+    train(4)
+    hub.away = False
+    together(a.turns, partial(a.train, 7))  # only island 0 gets the result of slot 0, which is 8
+    hub.away = True
+    train(18)
+    hub.away = False
+    together(b.turns, partial(b.train, 19), partial(a.train, 19))
+    carried = a.events("round")[1]
+    assert carried["tokens"] == (4 + 15) * 10
+    # Their sum would have taken island 0 past the anchor, which holds most of island 1's 45.
+    anchor = 8 + (4 * 4 + 15 * 45) / 19
+    assert carried["participants"] == [0, 1] and 23 < values(a) <= anchor + 1e-3
+
+
+def test_islands_wait_once_a_tenth_of_the_run_is_unmerged(hub, tmp_path):
+    turns = network()
+    learner = Learner(0, tmp_path, turns, config=replace(PACED, num_islands=1), steps_of_run=300)
+    learner.join()
+    hub.away = True
+
+    def come_back() -> None:
+        while hub.asked < 200:
+            turns.hand_over()
+        assert len(learner.steps) == 4 + 30
+        hub.away = False
+
+    together(turns, come_back, partial(learner.train, 50))
+    assert len(learner.steps) == 50
 
 
 def test_an_outage_s_empty_slots_and_skipped_steps_are_explained(hub, tmp_path, monkeypatch, caplog):

@@ -161,7 +161,7 @@ def test_a_stop_after_a_slot_has_committed_loses_no_step(fleet_of, overlap, save
         site.save_every = save_every
     stop_all(fleet, 13.5)
     assert stored_snapshots(fleet.sites[0]) == ["sent.0", "sent.1"][: 1 + overlap // 4]
-    assert all(flight.landed for flight in fleet.sites[0].method.loop.flights)
+    assert all(flight.has_landed for flight in fleet.sites[0].method.loop.flights)
     fleet.run()
     assert_every_step_merged_once(fleet)
     assert stored_snapshots(fleet.sites[0]) == []

@@ -162,7 +162,7 @@ def test_a_rollback_to_a_stop_with_a_landed_slot_blames_no_stop(apply, tmp_path,
     with virtual_network() as network:
         run = Run(network, tmp_path, monkeypatch, method="diloco", overlap=3, apply=apply)
         run.fleet.run(*(partial(site.run_job, 13.5) for site in run.sites))
-        assert all(site.method.loop.flights[0].landed for site in run.sites)
+        assert all(site.method.loop.flights[0].has_landed for site in run.sites)
         run.states.append((14, run.state.copy()))  # the islands then keep their checkpoints
         stopped = [(site._saved, site.learner) for site in run.sites]
         run.fleet.run(*(partial(site.run_job, 30) for site in run.sites))

@@ -24,6 +24,7 @@ from torchtitan_diloco.outer.history.amendments import LR_SCALE, STAGES, WEIGHTS
 from torchtitan_diloco.outer.history.in_effect import repairs, requests_of
 from torchtitan_diloco.outer.history.stages import Plan, stage_id
 from torchtitan_diloco.store.amendment_requests import ask, ask_again
+from torchtitan_diloco.store.events import MISSED_STAGE
 
 PLAN: Plan = [
     {"at_tokens": 200, "weights": {"b": 1.0}, "lr_scale": 0.5},
@@ -86,6 +87,19 @@ def test_each_stage_begins_one_sync_interval_after_its_threshold(tmp_path: Path)
         [30, 70],
     ]
     assert problems(reports) == []
+
+
+@pytest.mark.parametrize("at_tokens, is_missed", [(1800, False), (1890, True), (2000, False)])
+def test_a_stage_within_the_budget_that_gets_no_step_raises_an_alert(
+    tmp_path: Path, at_tokens, is_missed
+) -> None:
+    island = Island(tmp_path, [{"at_tokens": at_tokens, "weights": {"b": 1.0}}])
+    assert ("b" in island.read(200)) == (at_tokens == 1800)
+    island.method.leave("done")
+    assert [event["kind"] for event in island.events("alert")] == [MISSED_STAGE] * is_missed
+    assert (
+        f"stage at {at_tokens:,} tokens" in str(run_status(read_folders(tmp_path))["alerts"])
+    ) == is_missed
 
 
 def test_the_audit_has_the_samples_of_each_stage(tmp_path: Path) -> None:

@@ -235,7 +235,7 @@ def test_a_slot_that_is_sent_again_after_a_heal_is_judged_again(fleet_of, monkey
 
     def recording(self, slot):
         send(self, slot)
-        sends.append((slot, self.loop.flights[0].withheld))
+        sends.append((slot, self.loop.flights[0].is_withheld))
         if len(sends) == 3:
             raise Resumable("the test has seen the slot again")
 

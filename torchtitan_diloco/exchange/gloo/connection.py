@@ -28,7 +28,7 @@ from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.outer.history.lineage import is_superseded
 from torchtitan_diloco.outer.history.membership import RUNNING, WAITING
 from torchtitan_diloco.outer.history.rollback import standing, unpack
-from torchtitan_diloco.outer.outage import Outage, is_hung, latest
+from torchtitan_diloco.outer.outage import Outage, is_hung, outage_among
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import Pace
 from torchtitan_diloco.outer.state import OuterState
@@ -258,8 +258,9 @@ class Connection:
     def outage_of_peers(self) -> Outage:
         """Leave out a peer that has trained on while the run went on without it, because its steps will be dropped."""
         peers = [p for p in self.links.peers() if p.phase == "ready" and p.generation == self._generation]
-        notes = [p.note for p in peers if p.tokens_total >= self._held[1]]
-        return latest(note.activity.outage for note in notes if note and note.activity)
+        reports = [(p.tokens_total, p.note.activity) for p in peers if p.note and p.note.activity]
+        current = [report for tokens, report in reports if tokens >= self._held[1]]
+        return outage_among(current, (report for _, report in reports))
 
     def behind(self, expected: Iterable[int]) -> list[int]:
         """Return the islands that are absent or behind this one and have not announced their departure.

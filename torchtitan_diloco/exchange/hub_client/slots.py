@@ -289,7 +289,8 @@ class SlotExchange:
                 raise
             return Outcome(slot, "behind", reason=str(error))
         merged = self._merge.decode(offer.header.fragment, offer.merged.data)
-        advance = offer.outer_step(merged.weighted(record.weights, record.discounts))
+        merged = merged.weighted(record.weights, record.discounts, is_carried=record.is_carried)
+        advance = offer.outer_step(merged)
         if f"{advance.digest} {advance.merged}" != record.digest:
             return Outcome(slot, "behind", reason="this island's result differs from the hub's")
         common = {f.name: getattr(record, f.name) for f in fields(SlotResult)}

@@ -154,7 +154,8 @@ class LogReader:
             self._get(entry["at"], result)
             downloaded = time.monotonic()
             self._partial = {}
-            merged = self._merge.decode(fragment, result.data).weighted(record.weights, record.discounts)
+            merged = self._merge.decode(fragment, result.data)
+            merged = merged.weighted(record.weights, record.discounts, is_carried=record.is_carried)
             advance = state.outer_step(fragment, record.slot)(merged)
             if f"{advance.digest} {advance.merged}" != record.digest:
                 return None

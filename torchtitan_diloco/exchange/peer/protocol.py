@@ -130,8 +130,10 @@ class SlotProtocol:
         else:
             merged = self.merge.decode(fragment, offer.division.join(payloads))
             weights = [*offer.weights]
+        assert offer.participants is not None
+        is_carried = settled(offer.participants, self._headers_of(offer))["is_carried"]
         # ``state.step_into`` computes the mean and the step together.
-        advance = offer.outer_step(merged.weighted(weights))
+        advance = offer.outer_step(merged.weighted(weights, is_carried=is_carried))
         if not advance.finite:  # the same bytes everywhere, so everybody sees it
             return self._fail(offer, NOT_FINITE)
         offer.advance = advance
@@ -306,7 +308,8 @@ class SlotProtocol:
             if offer.phase is Phase.HEADERS:
                 # This answer can overtake the last header of an empty slot.
                 heard = self.headers.get((offer.slot, message.epoch), {}).values()
-                empty = not offer.header.steps and not any(each.header.steps for each in heard)
+                headers = [offer.header, *(each.header for each in heard)]
+                empty = any(each.postpones for each in headers) or not any(each.steps for each in headers)
                 return self._fail(offer, IDLE if empty else Cause(f"given up by island {sender.island}"))
             return self._abort(offer, f"given up by island {sender.island}")
         if offer.epoch is None or message.epoch != offer.epoch.id:

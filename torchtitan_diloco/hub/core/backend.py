@@ -50,7 +50,9 @@ class MergeBackend:
         fragment = entry.record.slot % len(state.states)
         payload = log.payload(entry.parent)
         step = state.outer_step(fragment, record.slot)
-        return replay_result(merger, fragment, payload, step, record.weights, record.discounts)
+        return replay_result(
+            merger, fragment, payload, step, record.weights, record.discounts, record.is_carried
+        )
 
     async def sync(self) -> bool:
         """Poll remote uploads and return whether any progressed. Raises WorkerLost or Fenced."""
@@ -68,9 +70,11 @@ def replay_result(
     step: OuterStep,
     weights: Sequence[float] = (),
     discounts: Sequence[float] = (),
+    is_carried: bool = False,
 ) -> OuterStepResult:
     """Apply an encoded result that was read from disk. Raises ValueError if it cannot be decoded."""
     try:
-        return step(merger.decode(fragment, payload, lazily=True).weighted(weights, discounts))
+        merged = merger.decode(fragment, payload, lazily=True)
+        return step(merged.weighted(weights, discounts, is_carried=is_carried))
     except (IndexError, RuntimeError) as error:
         raise ValueError(f"its result is damaged: {error}") from error

@@ -15,7 +15,7 @@ from torchtitan_diloco.hub.storage.island_records import IncarnationLog
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.history.membership import may_bootstrap
 from torchtitan_diloco.outer.history.rollback import generation_of
-from torchtitan_diloco.outer.outage import ActivityReport, Outage, is_hung, latest
+from torchtitan_diloco.outer.outage import ActivityReport, Outage, is_hung, outage_among
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import MAX_STRETCH, Pace
 from torchtitan_diloco.util.runtime import time
@@ -444,9 +444,9 @@ class Membership:
 
     def outage(self, slot: int) -> Outage:
         """Return the latest outage of the members that have reached ``slot``. The steps of the others may be dropped."""
-        return latest(
-            entry.activity.outage for entry in self.alive() if entry.activity and entry.slot >= slot
-        )
+        reports = [(entry.slot, entry.activity) for entry in self.alive() if entry.activity]
+        current = [report for reached, report in reports if reached >= slot]
+        return outage_among(current, (report for _, report in reports))
 
     def window_s(self, islands: list[int], sync_every: int) -> float:
         """Return the time the slowest of ``islands`` needs for ``sync_every`` run steps, or 0 if unknown.

@@ -154,8 +154,11 @@ class OpenSlot:
             factor = self.factors.get(member.island, 1.0)
             moments = {name: name in due for name in header.moments}
             found.append(
-                Contribution(member.island, *counts, payload, spare=True, factor=factor, moments=moments)
-            )
+                Contribution(
+                    member.island, *counts, payload, spare=True, factor=factor, moments=moments,
+                    is_carried=header.is_carried,
+                )
+            )  # fmt: skip
         self.uploads = {}
         return found
 
@@ -220,9 +223,10 @@ class MergeJob:
         slices = range(len(self.merger.sizes(self.fragment)))
         self.payload, weights = self.merger.own(self.fragment, self.slot, slices, self.contributions)
         discounts = [c.factor for c in self.contributions]
+        is_carried = any(c.is_carried for c in self.contributions)
         # Free the payloads before the outer step allocates the new state.
         self.contributions = []
         # Use the encoded result that islands receive, so that their outer step is identical.
         merged = self.merger.decode(self.fragment, self.payload, lazily=True)
-        self.advance = self.outer_step(merged.weighted(weights, discounts))
+        self.advance = self.outer_step(merged.weighted(weights, discounts, is_carried=is_carried))
         self.weights = tuple(weights)

@@ -311,7 +311,7 @@ class WorkerPool(MergeBackend):
         assert self._spec is not None
         record, worker = entry.record, self.of_slot(entry.record.slot)
         request = _step_request(self._spec, state, record.slot)
-        request |= {"weights": record.weights, "discounts": record.discounts}
+        request |= {"weights": record.weights, "discounts": record.discounts, "is_carried": record.is_carried}
         # ``sync`` is not running yet, so this request frees the versions that earlier ones have replaced.
         reply = worker.do(
             "replay", **request, parent=entry.parent, nbytes=record.nbytes, drop=worker.released()
@@ -471,7 +471,7 @@ def _made(
 
 def _describe(c: Contribution) -> list[Any]:
     """Describe a contribution for a worker."""
-    return [c.island, c.steps, c.tokens, key_of(c.payload), c.factor, dict(c.moments)]
+    return [c.island, c.steps, c.tokens, key_of(c.payload), c.factor, dict(c.moments), c.is_carried]
 
 
 def key_of(tensor: torch.Tensor) -> str:

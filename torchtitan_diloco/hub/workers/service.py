@@ -328,8 +328,8 @@ class WorkerService:
         merger.restore({name: held.residuals[key] for name, key in data["residuals"].items()})
         # Stop accepting chunks: the merged delta may reuse these buffers.
         contributions = [
-            Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, True, factor, moments)
-            for island, steps, tokens, key, factor, moments in data["contributions"]
+            Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, True, *options)
+            for island, steps, tokens, key, *options in data["contributions"]
         ]
         job = MergeJob(slot, fragment, contributions, merger, step)
         del contributions
@@ -351,7 +351,7 @@ class WorkerService:
         payload = await self._on_disk(self._results.read, data["parent"], data["nbytes"])
         async with self._one_merge:
             merger, step = self._outer_step(held, data)
-            work = data["weights"], data["discounts"]
+            work = data["weights"], data["discounts"], data["is_carried"]
             advance = await asyncio.to_thread(replay_result, merger, data["fragment"], payload, step, *work)
         return held.hold(data["made"], advance)
 

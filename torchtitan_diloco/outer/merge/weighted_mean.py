@@ -19,7 +19,7 @@ class Contribution:
 
     If ``spare`` is set, the merged delta may reuse the payload's memory. ``factor`` scales the island's weight before
     normalization, for example to discount a stale delta. ``moments`` has the moments that a decoupled island chose to send,
-    and for each whether this merge averages it.
+    and for each whether this merge averages it. ``is_carried`` is that of the delta's header.
     """
 
     island: int
@@ -29,6 +29,7 @@ class Contribution:
     spare: bool = False
     factor: float = 1.0
     moments: Mapping[str, bool] = field(default_factory=dict)
+    is_carried: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +37,8 @@ class Merged:
     """A lazily merged delta, so that the consumer finds each tile in the CPU cache.
 
     The 1-D ``delta`` is valid from 0 to the end of the last range that ``pieces`` yielded. ``moments`` holds the inner
-    optimizer's flat moments, if the slot averaged any. The adaptive outer step needs ``heaviest``.
+    optimizer's flat moments, if the slot averaged any. The adaptive outer step needs ``heaviest``. If a delta
+    ``is_carried`` over an outage, the outer step is a plain average.
     """
 
     delta: torch.Tensor
@@ -44,15 +46,19 @@ class Merged:
     moments: Mapping[str, torch.Tensor] = field(default_factory=dict)
     consensus: ConsensusSums | None = None
     heaviest: HeaviestDelta | None = None
+    is_carried: bool = False
 
     @classmethod
     def of(cls, delta: torch.Tensor) -> "Merged":
         """Wrap an already complete delta."""
         return cls(delta, iter((slice(0, delta.numel()),)))
 
-    def weighted(self, weights: Sequence[float], discounts: Sequence[float] = ()) -> "Merged":
-        """Attach the participants' weights, and the discounts that these include."""
-        return replace(self, heaviest=HeaviestDelta.of(weights, discounts)) if weights else self
+    def weighted(
+        self, weights: Sequence[float], discounts: Sequence[float] = (), *, is_carried: bool = False
+    ) -> "Merged":
+        """Attach the participants' weights, the discounts that these include, and whether one carries an outage."""
+        heaviest = HeaviestDelta.of(weights, discounts) if weights else self.heaviest
+        return replace(self, heaviest=heaviest, is_carried=is_carried)
 
     def whole(self) -> torch.Tensor:
         """Finish the merge and return the delta."""

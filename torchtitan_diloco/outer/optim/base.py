@@ -1,4 +1,4 @@
-"""The interface of outer optimizers, and the plain average that takes their place for buffers (see ``outer.buffers``)."""
+"""The interface of outer optimizers, and the plain averages that take their place for buffers and after an outage."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
@@ -130,6 +130,43 @@ class OuterOptimizer(ABC):
         self.update(anchor, delta, old, new, scratch, count)
         norms.add_update(anchor, delta, scratch)
         return norms
+
+
+@dataclass(frozen=True, slots=True)
+class CarriedStep(OuterOptimizer):
+    """Moves the anchor to the mean of the islands' weights after an outage, and restarts the momentum.
+
+    An outer optimizer extrapolates, which suits the delta of one sync interval. In many intervals, the islands have gone
+    all the way themselves. A longer step would overshoot, and the momentum would repeat it in the following slots.
+    The earlier momentum points along that way too. Any other state of the run's optimizer is ``kept``.
+    """
+
+    lr: float = 1.0
+    kept: tuple[str, ...] = field(default=(), kw_only=True)
+
+    @classmethod
+    def replacing(cls, optimizer: OuterOptimizer) -> Self:
+        return cls(kept=optimizer.state_names, buffer_edges=optimizer.buffer_edges)
+
+    @property
+    def state_names(self) -> tuple[str, ...]:
+        return self.kept
+
+    def update(
+        self,
+        anchor: torch.Tensor,
+        delta: torch.Tensor,
+        old: Mapping[str, torch.Tensor],
+        new: Mapping[str, torch.Tensor],
+        scratch: torch.Tensor,
+        count: int,
+    ) -> None:
+        torch.sub(anchor, delta, out=delta)
+        for name, state in new.items():
+            if name in old and name != MOMENTUM_BUFFER:
+                state.copy_(old[name])
+            else:
+                state.zero_()
 
 
 @dataclass(frozen=True, slots=True)

@@ -192,7 +192,22 @@ class TokenAccount:
             cause, amount = lost.popitem()
             if amount > missing:
                 lost[cause] = amount - missing
+        self._lower_estimate(self.fragments[index], tokens - self.pending(index))
         self._stored.trained += max(0, tokens - self.pending(index))
+
+    @staticmethod
+    def _lower_estimate(fragment: FragmentAccount, missing: int) -> None:
+        """Take the ``missing`` tokens from a total that a rollback has interpolated, since they show it to be too high."""
+        history = fragment.history
+        estimates = [i for i, total in enumerate(history) if total.version and not total.lineage]
+        if missing <= 0 or not estimates:
+            return
+        first = estimates[-1]
+        excess = min(missing, history[first].merged - (history[first - 1].merged if first else 0))
+        history[first:] = [
+            msgspec.structs.replace(each, merged=each.merged - excess) for each in history[first:]
+        ]
+        fragment.merged -= excess
 
     @staticmethod
     def _remember(fragment: FragmentAccount, latest: MergeTotal) -> None:

@@ -58,7 +58,7 @@ class StateChange(NamedTuple):
         """Return whether a pending sync is still to be applied."""
         # An offer ends with the membership in which it was made.
         is_open = flight.slot >= self.slot and not joined.new_member
-        has_current_result = flight.landed and flight.fragment not in self.changed
+        has_current_result = flight.has_landed and flight.fragment not in self.changed
         return is_open or has_current_result
 
 
@@ -87,7 +87,7 @@ def find_change(
         is_next_version = outer.states[flight.fragment].version == flight.version + 1
         if diverged or not is_next_version:
             return False
-        if flight.overdue or flight.is_empty:  # the steps of a whole outage are at stake
+        if flight.is_overdue or flight.is_empty:  # the steps of a whole outage are at stake
             return True
         # If the delta was left out, the island has fallen behind. It gives up the few later steps too, and catches up.
         return flight.sent is not None and flight.slot in counted and not restart_all
@@ -221,7 +221,7 @@ def plan_entry(island: IslandFacts, run: RunFacts | None) -> EntryPlan:
             dropped.append(flight)
 
     run_step = island.clock.amended(change.amendments).own_step(joined.step)
-    has_landed = any(flight.landed for flight in island.flights)
+    has_landed = any(flight.has_landed for flight in island.flights)
     return EntryPlan(
         situation=situation,
         # The island's own step describes its weights only as long as every fragment keeps its progress.

@@ -31,7 +31,7 @@ from torchtitan_diloco.semi_sync.entry.plan import (
 )
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.loop_state import LoopState
-from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.pending import Content, PendingSync
 
 logger = logging.getLogger(__name__)
 
@@ -153,7 +153,8 @@ class Entry:
             loop.session.recipients = None
         for index in plan.changed:
             if index in plan.rebased:
-                loop.take_over(sent[index])
+                # The slot has left out this island's postponement, and may have merged the others' part of the outage.
+                loop.take_over(sent[index], overlaps=sent[index].content is Content.POSTPONEMENT)
             else:
                 loop.begin_at_anchor(index)
 

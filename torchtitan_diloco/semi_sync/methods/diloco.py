@@ -14,7 +14,7 @@ from torchtitan_diloco.semi_sync.base import Setup, log_skipped_steps, register_
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.pending import Content, PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import PaceKeeper, StreamingLoop
 
 
@@ -106,14 +106,19 @@ class DiLoCo(OuterLoop):
             if verdict.action == "defer":
                 return False
             self.send(slot)
+        for flight in loop.flights:
+            if flight.slot == slot:
+                flight.sent_at = step
         return True
 
     def _send_empty(self, slot: int) -> None:
-        """Take part in a slot without a delta. If another island has one, all of this island's progress stays on top."""
+        """Take part in a slot without a delta. The first slot that no island postpones then carries the outage."""
         loop = self.loop
         index = loop.clock.fragment_of(slot)
-        due = loop.clock.due(slot)
-        flight = PendingSync(slot, index, apply_at=due, is_empty=True, anchor=loop.anchor(index))
+        # An island that has only just returned has nothing to protect, and must not keep the others from merging.
+        holds_outage = 2 * loop.counters.steps[index] > loop.own_interval(slot)
+        content = Content.POSTPONEMENT if holds_outage else Content.EMPTY
+        flight = PendingSync(slot, index, loop.clock.due(slot), content, anchor=loop.anchor(index))
         loop.flights.append(flight)
         self.syncs.last_empty_slot = slot
         if gateway := self.syncs.gateway:
@@ -126,11 +131,12 @@ class DiLoCo(OuterLoop):
         index = loop.clock.fragment_of(slot)
         fragment = loop.fragments[index]
         flight = PendingSync(slot, index, apply_at=loop.clock.due(slot) + self.setup.config.overlap)
-        verdict = loop.loss_guard.verdict
-        flight.withheld = verdict.action != "send"
-        flight.vouched = verdict.vouched
+        if loop.loss_guard.verdict.action == "send":
+            flight.steps = loop.counters.steps[index]
+        else:
+            flight.content = Content.WITHHELD
         # Steps that continue from withheld weights are as suspect as those, so the result replaces them too.
-        if self.syncs.rebases and not flight.withheld:
+        if self.syncs.rebases and not flight.is_withheld:
             local = loop.data_path.gather(fragment, loop.snapshots.take(flight))
         else:
             local = loop.data_path.capture(fragment)
@@ -173,7 +179,7 @@ class DiLoCo(OuterLoop):
         flight = self.loop.flights.pop(0)
         if outcome.status == "committed":
             with self.loop.busy_with("apply"):
-                self.loop.take_over(flight)
+                self.loop.take_over(flight, overlaps=self.syncs.overlaps(flight, outcome))
         elif outcome.status == "behind":
             step, must_resend = self.syncs.heal(flight, step)
             if self.run_entry.situation is Situation.ROLLED_BACK:  # the slot belongs to the discarded history
@@ -228,13 +234,13 @@ class DiLoCo(OuterLoop):
         loop = self.loop
         step = self.setup.trace.step
         has_snapshots = self.syncs.rebases and (loop.flights or loop.snapshots.withdrawn)
-        if has_snapshots or any(flight.overdue for flight in loop.flights):
+        if has_snapshots or any(flight.is_overdue for flight in loop.flights):
             # A periodic checkpoint of this step lacks the results and the snapshots, and would lose the later steps.
             self.mark_checkpoint_outdated()
-        for flight in [flight for flight in loop.flights if not flight.landed]:
-            loop.flights.sort(key=lambda each: each.landed)  # ``settle`` takes the first
+        for flight in [flight for flight in loop.flights if not flight.has_landed]:
+            loop.flights.sort(key=lambda each: each.has_landed)  # ``settle`` takes the first
             outcome = self.syncs.withdraw(flight, step)
-            if not flight.landed:
+            if not flight.has_landed:
                 self.settle(outcome, step, loop.stalls.start())
         loop.flights.sort(key=lambda each: each.slot)
         if loop.budget and loop.complete():  # the next job will find the run finished, and change nothing

@@ -25,7 +25,7 @@ from torchtitan_diloco.outer.samples.assignment import furthest
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.slots import ENDLESS, new_averages
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.data.budget import MergedTokens
+from torchtitan_diloco.semi_sync.data.run_tokens import MergedTokens
 from torchtitan_diloco.semi_sync.gateway_calls import REPORT_S, report_waiting
 from torchtitan_diloco.semi_sync.guard.deltas import round_fields
 from torchtitan_diloco.semi_sync.loop_state import LoopState
@@ -272,7 +272,7 @@ class Gateway:
         self._report_step(self._step)
 
     def must_wait(self, view: HubView, step: int, send: list[int]) -> bool:
-        """Return whether to wait for the slots that are due, because further steps would pass the token budget.
+        """Return whether to wait for the slots that are due, because further steps would pass the token budget or a stage.
 
         The hub finalizes those slots without more steps, unless one of them still needs a delta from this island.
         An island that withholds its progress must train on, since only further steps release it.
@@ -280,7 +280,13 @@ class Gateway:
         loop = self.loop
         clock = self.loop.clock
         slot = self.outer.slot
-        if not loop.has_trained_enough() or self._withholds() or slot >= clock.reached(step):
+        # A slow link alone may keep the slots far behind the steps, and is no reason to wait for a stage.
+        delays_stage = self.transport.is_cut_off and loop.delays_stage(step, slot)
+        if (
+            not (delays_stage or loop.has_trained_enough(step))
+            or self._withholds()
+            or slot >= clock.reached(step)
+        ):
             return False
         wanted = {clock.fragment_of(each) for each in view.open if each >= slot}
         return wanted <= {*self._sent, *send}
@@ -291,7 +297,7 @@ class Gateway:
     def _note_wait(self, waits: bool, step: int) -> bool:
         if waits != (self._waiting is not None):
             self.tape.write("wait" if waits else "train", step)
-            why = "merges, since the pending work covers training.tokens"
+            why = "merges, since the pending work reaches training.tokens or a stage"
             self._waiting = Waiting(self.transport.address, time.time(), why) if waits else None
         return waits
 
