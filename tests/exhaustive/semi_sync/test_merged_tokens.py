@@ -97,7 +97,8 @@ def test_an_offline_island_leaves_and_its_progress_is_merged_after_the_restart(f
     fleet.clock.at(20.1, fleet.network.kill_hub)
     (reason,) = fleet.run()
     assert "island.offline_timeout_s" in reason and 80 < fleet.clock.now < 100
-    assert fleet.status()["tokens_pending"] > 50 * TOKENS
+    # "diloco" waits once four sync intervals are unmerged.
+    assert fleet.status()["tokens_pending"] > (30 if method == "diloco" else 50) * TOKENS
     fleet.network.start_hub()
     fleet.run()
     assert fleet.check_accounts() == {} and fleet.arrived[:, 0].tolist() == [120, 120]
@@ -140,7 +141,8 @@ def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet
     fleet.clock.at(200, lambda: steps.extend(site.step for site in fleet.sites))
     fleet.run()
     assert max(steps) < 90 and fleet.arrived.sum(axis=1).min() >= 200
-    assert fleet.check_accounts()["stale"] > 150 * TOKENS
+    # "diloco" waits once a tenth of the run is unmerged.
+    assert fleet.check_accounts()["stale"] > (20 if method == "diloco" else 150) * TOKENS
     (epoch,) = audit_run([fleet.folder]).epochs
     assert epoch.consumed == pytest.approx(fleet.arrived.sum(axis=1).max(), abs=4)
     assert any("island 1 lost" in warning for warning in fleet.status()["warnings"])

@@ -75,6 +75,12 @@ class RunTokens:
             return self.merged + merged_tokens(own, self._sizes) * self._islands
         ranked = sorted(self._merges, key=lambda merge: merge.tokens / merge.steps)
         usual = ranked[(len(ranked) - 1) // 2]
+        sent_at = sum(total.steps for total in self._totals)
+        if len(self._merges) < 2 * len(self._totals) + 1 and sent_at:
+            # Until there are enough merges for a median, as after a join or an upgrade, the whole run's mean serves.
+            usual = Work(self.merged * len(self._totals), sent_at)
+            if not step_tokens:
+                return max(self.merged + sum(own) // len(own), usual.tokens * step // usual.steps)
         counts = []
         for total, tokens in zip(self._totals, own, strict=True):
             steps = max(step - total.steps, tokens // step_tokens if step_tokens else 0)
