@@ -1,4 +1,4 @@
-"""Islands of release 0.9.0 and of this checkout meet at a Lighthouse. None trains with the other, or stops it."""
+"""Islands of release 1.0.0 and of this checkout meet at a Lighthouse. None trains with the other, or stops it."""
 
 from contextlib import ExitStack
 from unittest import mock
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.titan03, pytest.mark.timeout(400)]
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    return unpack("b2b770fb", tmp_path_factory.mktemp("released"))
+    return unpack("fa2fd69c", tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture
@@ -59,24 +59,20 @@ def assert_requeued(island, number):
 
 
 @pytest.mark.parametrize("method", ["diloco", "sync", "gossip"])
-def test_a_new_island_leaves_running_islands_of_0_9_0_alone(method, start, released):
+def test_a_new_island_leaves_running_islands_of_1_0_0_alone(method, start, released):
     visitor = visit(start, released, REPO, method)
     assert_requeued(visitor, 1)
     reason = visitor.state(1)["reason"]
-    assert f"island 1 runs torchtitan-diloco {__version__} and island 0 runs 0.9.0 or older" in reason
+    assert f"island 1 runs torchtitan-diloco {__version__} and island 0 runs 1.0.0" in reason
     assert "upgrade island 0" in reason
 
 
-def test_an_island_of_0_9_0_is_told_to_upgrade_and_waits(start, released):
-    visitor = visit(start, REPO, released, "diloco")
+@pytest.mark.parametrize("method", ["diloco", "sync"])
+def test_an_island_of_1_0_0_is_told_to_upgrade_and_waits(method, start, released):
+    visitor = visit(start, REPO, released, method)
     assert_requeued(visitor, 1)
-    assert f"torchtitan-diloco {__version__}; upgrade this island" in visitor.state(1)["reason"]
-
-
-def test_with_sync_an_island_of_0_9_0_is_told_to_upgrade_and_exits(start, released):
-    """It would otherwise hold up every step of the others."""
-    visitor = visit(start, REPO, released, "sync")
-    assert f"upgrade the islands of 0.9.0 or older to {__version__}" in visitor.state(1)["reason"]
+    reason = visitor.state(1)["reason"]
+    assert f"island 0 runs {__version__}" in reason and "upgrade island 1" in reason
 
 
 @pytest.mark.parametrize("method", ["diloco", "sync", "gossip"])

@@ -14,7 +14,6 @@ from harness.real_run import REPO, write_config
 from tests.helpers.hub_process import HubProcess
 from tests.slurm.cluster import Cluster
 from tests.slurm.login_node import LoginNode, SlurmRun
-from tests.slurm.ordinary_user import DEFAULTS
 from torchtitan_diloco.data.auditing.audit import audit_run
 
 pytestmark = pytest.mark.timeout(900)
@@ -165,11 +164,8 @@ def test_a_job_continues_without_a_node_that_fails_preflight_even_under_export_n
     )
 
 
-@pytest.mark.parametrize("release", ["9c3d9bf2", "a70d58ec", "cb09e22f", "9ec6c6a7", "cf978b87", "b2b770fb"])
-def test_a_copy_of_the_released_script_still_trains(login: LoginNode, release: str) -> None:
-    script = REPO / "tests/unit/compat/released" / release / "island.sbatch"
-    # These scripts never worked where squeue prints a banner and the user's defaults hide the job.
-    quiet = ("env", *(f"--unset={name}" for name in DEFAULTS), f"PATH={os.environ['PATH']}")
-    job = login.sbatch(release, "--training.steps", "3", script=script, prefix=quiet)
-    run = login.run(release)
+def test_a_job_that_1_0_0_has_queued_still_trains(login: LoginNode) -> None:
+    script = REPO / "tests/unit/compat/released/fa2fd69c/island.sbatch"
+    job = login.sbatch("released", "--training.steps", "3", script=script)
+    run = login.run("released")
     assert run.end_of(job) == ("COMPLETED", "0:0") and run.steps(job) == [1, 2, 3]

@@ -53,7 +53,7 @@ class ValidateOptions:
     island: Annotated[int | None, arguments.shown("N", "all islands"), arguments.ISLAND_ID] = None
     """Show the configuration as this island sees it, and check that island's paths."""
     all: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Also print every key with its value and the origin of that value. Output to a pipe or a file always has them."""
+    """Also print every key with its value and the origin of that value."""
 
 
 def _split(argv: Sequence[str], flags: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -95,13 +95,12 @@ def main(argv: list[str]) -> int:
     if problems:
         raise ConfigError(list(dict.fromkeys(problems)))
     console = Console(file=sys.stdout, highlight=False, soft_wrap=True)
-    lists_keys = options.all or not sys.stdout.isatty()
     for resolved, found in checked:
-        head = [*render(resolved), *render_islands(resolved)] if lists_keys else [_summary(resolved.config)]
+        head = [*render(resolved), *render_islands(resolved)] if options.all else [_summary(resolved.config)]
         for line in (
             *head,
-            *remarks(resolved, found, brief=not lists_keys),
-            _verdict(resolved, found, lists_keys=lists_keys),
+            *remarks(resolved, found, brief=not options.all),
+            _verdict(resolved, found, lists_keys=options.all),
         ):
             console.print(line)
     return 0

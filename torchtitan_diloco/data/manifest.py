@@ -79,7 +79,7 @@ class Manifest:
     sources: tuple[FileRecord, ...] = field(default=())
     """Files the corpus was made from, in order."""
     input_format: str = "auto"
-    """The requested format. "auto" is not stored, so that release 0.1 can read the manifest."""
+    """The requested format."""
 
     @property
     def digest(self) -> str:
@@ -100,8 +100,6 @@ class Manifest:
     def to_json(self) -> str:
         """Text of manifest.json; the same for equal manifests."""
         record = msgspec.to_builtins(self) | {"digest": self.digest}
-        if self.input_format == "auto":
-            del record["input_format"]
         return json.dumps(record, indent=2, sort_keys=True) + "\n"
 
 

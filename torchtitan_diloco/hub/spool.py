@@ -28,7 +28,7 @@ from torchtitan_diloco.hub.http.routes import STATUS, Service
 from torchtitan_diloco.hub.remote_tensor import place_of
 from torchtitan_diloco.hub.storage.result_log import LogEntry
 from torchtitan_diloco.hub.workers.pool import Worker, WorkerPool
-from torchtitan_diloco.net.errors import Busy, RequestError
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http.client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_messages import state_key
 from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Pending, Problem, Unknown, Wait
@@ -306,12 +306,7 @@ class SpoolReader:
                 logger.debug("%s: %s", message.name, error)
 
     async def _join(self, sender: Sender, message: Message, _: int) -> bool:
-        try:
-            self._require_protocol(message.member.island, message.body)
-        except Busy as error:
-            # As an answer, this would be retried until the walltime. A wait ends after lighthouse.patience_s.
-            sender.wait = Wait(f"an upgrade: {error}")
-            return False
+        self._require_protocol(message.member.island, message.body)
         holder = self._hub.membership.holder(message.member.island)
         is_over = self._hub.membership.incarnations.is_over(message.member)
         if holder and holder.member != message.member and holder.lease_s is not None and not is_over:

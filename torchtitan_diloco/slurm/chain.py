@@ -35,12 +35,12 @@ from torchtitan_diloco.slurm.queued_scripts import (
     leave_newer,
     next_script,
     options,
-    protect_copies,
     read_text,
     spares_successors,
     updates,
 )
 from torchtitan_diloco.store.folder import IslandPaths, JobFile, LogPaths
+from torchtitan_diloco.store.migrations.job_files import protect_copies
 
 POLL_S = 5
 MOST_POLLS = 360
@@ -104,7 +104,7 @@ class Chain:
         return [job for job in self._all_jobs() if not spares_successors(self._logs, job)]
 
     def await_ending(self) -> None:
-        """Wait for the jobs that may cancel a new chain as they end, such as the drained jobs of releases up to 0.7.0."""
+        """Wait for the jobs that may cancel a new chain as they end."""
         for poll in range(MOST_POLLS):
             if not (ending := [job for job in self.jobs() if self._is_ending(job, poll)]):
                 return

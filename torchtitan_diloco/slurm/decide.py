@@ -18,7 +18,7 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config, load_legible, take_config_file
 from torchtitan_diloco.config.parsing.expansion import island_paths, require_expanded
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
-from torchtitan_diloco.observe.milestone_command import HANDS_OVER, runs_at_island
+from torchtitan_diloco.observe.milestone_command import runs_at_island
 from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts, start_up_limit_s
 from torchtitan_diloco.slurm.supervisor import CRASHED, Command, Facts, JobState, Supervisor
 from torchtitan_diloco.store.events import INCARNATION
@@ -29,9 +29,15 @@ BEGIN, END = "<diloco-commands>", "</diloco-commands>"
 
 def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[Command]:
     """Return the commands for the script's ``values``. Only a job's first call reads the configuration."""
-    time_s, time_min_s = map(
-        int, (values.get("backfill_s") or "0 0").split()
-    )  # not in the scripts before 0.9
+    if "gap" not in values:
+        return [
+            (
+                "give_up",
+                str(EXIT_USAGE),
+                "this job's script is older than release 1.0; run `slurm submit` again",
+            )
+        ]
+    time_s, time_min_s = map(int, (values["backfill_s"] or "0 0").split())
     facts = Facts(
         job=values["job"],
         cluster=values["cluster"],
@@ -42,15 +48,14 @@ def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[
         elapsed_s=int(values["elapsed"]),
         end=next((int(end) for end in values["end"].split() if end.isdecimal()), None),
         launched=bool(values["launched"]),
-        step_code=int(values.get("code", "0")),  # not in the scripts of 0.4
+        step_code=int(values["code"]),
         warned=bool(values["warned"]),
         terminated=bool(values["terminated"]),
         drained=bool(values["drained"]),
         tries=int(values["tries"]),
         requeue=bool(values["requeue"]),
-        hands_over=HANDS_OVER in os.environ,
-        is_gap=bool(values.get("gap")),  # not in the scripts before 1.0
-        displaced=bool(values.get("displaced")),
+        is_gap=bool(values["gap"]),
+        displaced=bool(values["displaced"]),
         time_s=time_s,
         time_min_s=time_min_s,
     )

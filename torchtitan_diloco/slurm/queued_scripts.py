@@ -130,21 +130,13 @@ def _rendezvous(script: str) -> list[Any]:
 
 def spares_successors(logs: Path, job: client.Queued) -> bool:
     """Return whether a job was drained, and will leave alone the jobs that are queued behind it."""
-    is_drained = LogPaths(logs).job_file(job.number, JobFile.DRAINED).exists()
-    return is_drained and "\nis_drained() {" in latest_script(logs, job)
+    return LogPaths(logs).job_file(job.number, JobFile.DRAINED).exists()
 
 
 def leave_newer(logs: Path, job: client.Queued, script: str) -> None:
     """Make a job run this script from its next start. Raises OSError."""
     file = LogPaths(logs).job_file(job.number, JobFile.NEXT)
     write_whole(file, [script.encode(errors="surrogateescape")], mode=PRIVATE)
-
-
-def protect_copies(logs: Path) -> None:
-    """Make the copies of the run's file private that the jobs of releases up to 0.9.0 have left."""
-    for file in logs.glob("[0-9]*.toml"):
-        with suppress(OSError):  # it may belong to a colleague who has submitted before
-            file.chmod(PRIVATE)
 
 
 def forget_others(logs: Path, jobs: Iterable[client.Queued]) -> None:

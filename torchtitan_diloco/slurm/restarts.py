@@ -4,8 +4,7 @@ Each faulty node has a file, and later jobs exclude it. Delete a node's file to 
 
 The island's ``starts`` file counts the jobs of a chain that have left no new checkpoint. Each job appends ``STEP JOB``,
 with the step of the checkpoint that it began at. A later line ``waited JOB [SECONDS [hub [COUNT]]]`` takes that one back.
-COUNT is the number of waits for the hub so far, which a checkpoint of unmerged work must not reset. The job scripts of
-earlier releases read and write the same lines.
+COUNT is the number of waits for the hub so far, which a checkpoint of unmerged work must not reset.
 """
 
 import math

@@ -16,7 +16,7 @@ from torchtitan_diloco.observe.milestone_command import Publisher
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.job import GAP
 from torchtitan_diloco.slurm.publishing import publish_options, time_option
-from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON, read_text
+from torchtitan_diloco.slurm.queued_scripts import DRAIN_REASON
 from torchtitan_diloco.slurm.restarts import (
     WAITED,
     Progress,
@@ -68,10 +68,8 @@ class Facts:
         launched: Whether a step has run since the previous call. ``step_code`` is its exit code.
         warned: Whether any signal has asked the job to end. ``terminated`` is SIGTERM, and ``drained`` SIGUSR2.
         tries, requeue: ``slurm.tries`` and ``slurm.requeue``.
-        hands_over: Whether the script has the function ``hand_over``, which those before 0.9.0 lack.
         is_gap, displaced: Whether this is the island's gap job, and whether a job of the chain has told it to leave.
-        time_s, time_min_s: The walltimes that a job with ``--time-min`` has asked for; otherwise 0. That is the gap job,
-            or any job with ``slurm.backfill`` that release 0.9.0 has queued.
+        time_s, time_min_s: The gap job's ``--time`` and ``--time-min``; 0 in a job of the chain.
     """
 
     job: str
@@ -89,7 +87,6 @@ class Facts:
     drained: bool = False
     tries: int = 3
     requeue: bool = False
-    hands_over: bool = False
     is_gap: bool = False
     displaced: bool = False
     time_s: int = 0
@@ -264,7 +261,7 @@ class Supervisor:
     def _hand_over_commands(self) -> None:
         """Leave the milestones that still wait for ``milestones.command`` to a job without training nodes."""
         state = self._state
-        if not (state.command_timeout_s and self._facts.hands_over):
+        if not state.command_timeout_s:
             return
         folder = Path(state.checkpoints) / MILESTONES
         if waiting := Publisher(folder).waiting(progress_in(folder) or CommandProgress()):
@@ -481,17 +478,12 @@ class Supervisor:
             append_to_starts(self._starts, WAITED, facts.job)  # it had no time to fail
         if self._is_short() and not (is_cancelled or facts.displaced or self._stop.exists()):
             self._requeue_short_job(code)
-            if facts.is_gap:  # Slurm has refused
-                self._do("exit", code)
-                return
+            self._do("exit", code)  # reached only if Slurm refuses the requeue
+            return
         self._end_job(code, reason)
 
     def _requeue_short_job(self, code: int) -> None:
         facts = self._facts
-        limits = {"time_s": facts.time_s, "time_min_s": facts.time_min_s}
-        if not (facts.is_gap or _has_time_left(self._logs, facts.job, spent_s=self._walltime_s, **limits)):
-            self._do("log", "this job has now had its slurm.time, in several short starts")
-            return
         self._do("log", f"this start had {self._walltime_s} s of the job's {facts.time_s} s (slurm.backfill)")
         progress = self._progress()
         if progress.step != self._state.launch_step:
@@ -632,20 +624,3 @@ def _backoff(waits: int) -> int:
 
 def _start_time(minutes: int) -> str:
     return f"StartTime=now+{minutes}minutes"
-
-
-def _has_time_left(logs: Path, job: str, *, spent_s: int, time_s: int, time_min_s: int) -> bool:
-    """Add a start of ``spent_s`` to a job's total, and return whether the rest of ``time_s`` is worth another.
-
-    If it is not, the count begins again, for a job that requeues itself anyway. This serves the jobs with
-    ``slurm.backfill`` that release 0.9.0 has queued, which take the gaps themselves. Raises OSError.
-    """
-    file = LogPaths(logs).job_file(job, JobFile.USED)
-    earlier = read_text(file).strip()
-    used_s = spent_s + (int(earlier) if earlier.isdecimal() else 0)
-    if used_s + time_min_s > time_s:
-        file.unlink(missing_ok=True)
-        return False
-    logs.mkdir(exist_ok=True)
-    file.write_text(f"{used_s}\n")
-    return True

@@ -215,8 +215,6 @@ class JobFile(StrEnum):
     """Empty. `slurm drain` has stopped the job, which then spares the pending ones."""
     EXTENDED = "extended"
     """Empty. The pending jobs have another length of the run, so this one spares them."""
-    USED = "used"
-    """The seconds of the short starts so far of a job that release 0.9.0 has queued."""
     STARTS = "starts"
     """The gap job's own `IslandPaths.starts`, so that its failures do not count against the chain."""
 

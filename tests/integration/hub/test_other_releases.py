@@ -21,7 +21,7 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.store.hub_state import stored_manifest
 from torchtitan_diloco.store.tape import has_bounded_leases, has_fused_rda
 
-RELEASES = {"0.3.0": "20a7717", "0.7.0": "9ec6c6a7", "0.9.0": "b2b770fb"}
+RELEASES = {"0.3.0": "20a7717", "0.7.0": "9ec6c6a7", "0.9.0": "b2b770fb", "1.0.0": "fa2fd69c"}
 
 pytestmark = pytest.mark.titan03  # releases before 0.3.0 do not support TorchTitan 0.4
 
@@ -72,17 +72,16 @@ PATHS = [("diloco", "hub"), ("diloco", "spool"), ("gossip", "hub")]
 
 
 @pytest.mark.timeout(400)
-# Without a token, such an island signs nothing in a spool, so the hub refuses it like any stranger.
-@pytest.mark.parametrize("method, kind", [path for path in PATHS if "spool" not in path])
-def test_an_island_of_0_9_is_told_to_upgrade_and_keeps_its_chain(method, kind, sites, package_of):
+@pytest.mark.parametrize("method, kind", PATHS)
+def test_an_island_of_1_0_is_told_to_upgrade_and_keeps_its_chain(method, kind, sites, package_of):
     """Its supervisor requeues a job whose state is "resume", also without a checkpoint."""
     hub = sites.hub(REPO, method)
     old = sites.island(
-        package_of("0.9.0"), 0, kind, f"--semi_sync.method={method} --lighthouse.patience_s=10"
+        package_of("1.0.0"), 0, kind, f"--semi_sync.method={method} --lighthouse.patience_s=10"
     )
     old.end(300)
     state = old.state(0)
-    advice = rf"the hub runs torchtitan-diloco {__version__} and island 0 runs 0\.9\.0.*; upgrade island 0"
+    advice = "which cannot share a run; upgrade island 0"
     assert (state["state"], state["phase"]) == ("resume", "membership wait"), old.output
     assert re.search(advice, state["reason"])
     assert re.search(advice, hub.log.read_text())

@@ -218,7 +218,7 @@ def test_the_requested_format_is_part_of_the_corpus(shards: str) -> None:
     assert command("a.txt --format lines") == 0
     assert load_manifest("out").counts.documents == 2 * len(TEXTS)
     assert command("a.txt") == 2
-    assert "input_format" not in Path("reference/manifest.json").read_text()
+    assert load_manifest("reference").input_format == "auto"
 
 
 def test_a_tokenizer_is_found_by_file_or_name(shards: str, monkeypatch: pytest.MonkeyPatch) -> None:

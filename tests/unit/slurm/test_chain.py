@@ -471,18 +471,6 @@ def test_a_running_job_learns_that_the_run_has_another_length(slurm):
     assert (FOLDER / "logs/1.extended").exists()
 
 
-@pytest.mark.parametrize("options", [(), ("--if-missing",)])
-def test_a_chain_waits_for_a_drained_job_of_an_earlier_release(slurm, monkeypatch, options):
-    slurm.jobs[1].script = slurm.jobs[1].script.replace("is_drained", "unknown")
-    slurm.start(1)
-    assert dispatch(["slurm", "drain", "run.toml"]) == 0
-    assert "have not ended yet (1)" in slurm.submit(*options, code=2) and (FOLDER / "stop").exists()
-    # Only this module's sleep, because other tests' threads may still call the real one.
-    monkeypatch.setattr(chain, "time", Mock(wraps=chain.time, sleep=lambda _: slurm.jobs.clear()))
-    assert "waiting for the end of job 1" in slurm.submit(*options)
-    assert list(slurm.jobs) == [4, 5, 6] and not (FOLDER / "stop").exists()
-
-
 def test_a_chain_follows_a_cancelled_job_that_is_completing(slurm):
     slurm.jobs = {1: Entry(slurm.jobs[1].script, "COMPLETING")}
     slurm.submit()

@@ -49,9 +49,10 @@ class Job:
     def __init__(self, *settings: str, file: str = "trial.toml", **values: str) -> None:
         self._trainer = ["--job.config_file", file, "--island.id", "0", *settings]
         flags = ("responding", "launched", "warned", "terminated", "drained", "requeue", "state")
+        flags += ("gap", "displaced", "backfill_s")
         self._values = dict.fromkeys(flags, "") | {
             "job": "7", "cluster": "here", "batch_host": "a", "nodes": "a b c d", "ranks": "4", "tries": "3",
-            "end": str(BEGIN + DAY), **values,
+            "end": str(BEGIN + DAY), "code": "0", **values,
         }  # fmt: skip
         self.environment: dict[str, str] = {}
         self._elapsed_s = 0
@@ -463,16 +464,9 @@ def in_gap(*settings: str, gap_s: int = HOUR, **values: str) -> Job:
     return Job("--slurm.nodes", "4", *settings, end=str(BEGIN + gap_s), backfill_s=f"{DAY} 1800", **values)
 
 
-def test_a_job_of_0_9_requeues_itself_until_it_has_had_its_time() -> None:
-    jobs = [in_gap(gap_s=7 * HOUR, gap="", requeue="").end("resume", saved=step) for step in (1, 2, 3, 4)]
-    assert jobs[0].environment["starts_again"] == "yes"
-    ends = [job.answer for job in jobs]
-    assert [end.get("requeue_job") for end in ends] == [["75"], ["75"], ["75"], None]
-    assert not any("give_up" in end or "cancel_successors" in end for end in ends)
-
-
-def test_a_job_of_0_9_that_got_its_whole_time_makes_way_for_the_next() -> None:
-    assert "requeue_job" not in in_gap(gap_s=DAY - 600, gap="", requeue="").end("resume", saved=1).answer
+def test_a_script_from_before_1_0_ends_its_chain_with_the_remedy() -> None:
+    ((command, code, reason),) = decide({"job": "7", "state": ""}, [], BEGIN)
+    assert (command, code) == ("give_up", "2") and "`slurm submit` again" in reason
 
 
 @pytest.mark.parametrize("gap_s", [7 * HOUR, DAY])

@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 
 OWN_STAMP_BYTES = 1 << 26
 """A file of this size also has a stamp of its own, so that a job does not read it again when another file changes."""
-_STATISTICS = ("zeros", "sums")  # stored apart, because release 0.5.0 reads the same stamps
+_STATISTICS = ("zeros", "sums")  # stored apart from the other fields, because a stamp may lack them
 _STORED = [field.name for field in fields(TokenFile) if field.name not in ("path", *_STATISTICS)]
 _NAMED_SUSPICIONS = 20  # suspicions in one message
 

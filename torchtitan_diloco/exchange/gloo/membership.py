@@ -243,30 +243,14 @@ def _peers_in(introductions: list[Introduction]) -> list[Peer]:
     return peers
 
 
-def _unnumbered_data(me: dict[str, Any], *, is_training: bool) -> dict[str, Any]:
-    """Return the request's ``data``, which is all that a release without a protocol number reads.
-
-    Such an island waits for a route to one that trains, and prints its URL meanwhile. So it starts no second model, and
-    its job is requeued. Any other island appears as one of another run, which it only logs.
-
-    Args:
-        me: The fields of the island's ``Peer``.
-    """
-    advice = f"a site with torchtitan-diloco {__version__}; upgrade this island from 0.9.0 or older"
-    names = ("island", "incarnation", "started", "phase", "renewals", "slot", "tokens_total")
-    run_id = me["run_id"] if is_training else f"{me['run_id']} at {advice}"
-    return {name: me[name] for name in names} | {"run_id": run_id, "url": advice, "store": ""}
-
-
 def _request_of(me: Peer, key: RunKey) -> dict[str, Any]:
     """Return the arguments of a quorum request that describe ``me``."""
     peer = msgspec.Raw(msgspec.json.encode(me))
     introduction = Introduction(
         me.island, me.run_id, me.phase, PROTOCOL, __version__, peer, _proof_of(peer, key)
     )
-    is_training = me.phase in RUNNING and not (me.note and me.note.has_finished)
-    data = _unnumbered_data(msgspec.to_builtins(me), is_training=is_training)
-    return {"address": msgspec.json.encode(introduction).decode(), "data": data}
+    # Readers tell an island from a Manager of a `sync` run by its ``data``, which must not be empty.
+    return {"address": msgspec.json.encode(introduction).decode(), "data": {"island": me.island}}
 
 
 class Membership:

@@ -28,7 +28,7 @@ from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, SPOOL, Access, challenge_route
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.net.errors import Busy, Kind, RequestError, parse_message, parse_natural
+from torchtitan_diloco.net.errors import Kind, RequestError, parse_message, parse_natural
 from torchtitan_diloco.net.http.body import body_of, chunk_of, query, shared_json, take_chunk
 from torchtitan_diloco.net.http.client import EPOCH, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.http.server import peer_of, problem, rejection
@@ -59,7 +59,6 @@ STATUS: dict[Kind, int] = {
 MESSAGE_LIMIT = 4 << 20  # bytes; a header names every stream that the island has read
 LONGEST_POLL_S = 20.0  # proxies cut connections that are silent for longer
 TICK_S = 0.25
-UPGRADE_RETRY_S = 60.0
 SLOW_DISK_S = 5.0  # a merge that waits this long for the disk is reported
 SHOWN_SLOTS = 10  # finalized slots in the status
 
@@ -304,9 +303,6 @@ class Service:
             raise RequestError("malformed", f"invalid release: {error}") from None
         if mismatch := release.mismatch(here="the hub", there=f"island {island}"):
             self._warn_once(f"island {island} is refused: {mismatch}")
-            if release.protocol == UNNUMBERED:
-                # After any other kind, such an island may cancel its chain of jobs.
-                raise Busy(str(mismatch), UPGRADE_RETRY_S)
             raise RequestError("other_release", str(mismatch))
 
     def _relayed_status(self, island: int, data: dict[str, Any]) -> Any:

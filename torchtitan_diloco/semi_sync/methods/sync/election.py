@@ -177,20 +177,10 @@ class Election:
     complete: bool = True
 
 
-def greeting(record: Record, *, is_training: bool) -> bytes:
-    """Return the island's greeting. A release without a protocol number takes it for a record.
-
-    That release exits if it finds a setting that differs, which only an island that ``is_training`` may bring about.
-    Any other adds a field, which makes that release print the field's name and try again.
-    """
-    advice = f"upgrade the islands of 0.9.0 or older to {__version__}"
-    message = record.to_json()
-    del message["defaults"]
-    release = {"protocol": PROTOCOL, "version": __version__, "advice": advice}
-    message["settings"] = {**record.settings, RELEASE_KEY: release}
-    if not is_training:
-        message[advice] = True
-    return json.dumps(message).encode()
+def greeting(island: int) -> bytes:
+    """Return the island's first message to the group. Every release reads it, so its form must never change."""
+    release = {"protocol": PROTOCOL, "version": __version__}
+    return json.dumps({"island": island, "settings": {RELEASE_KEY: release}}).encode()
 
 
 def mismatch_in(greetings: Iterable[bytes], island: int) -> OtherRelease | None:

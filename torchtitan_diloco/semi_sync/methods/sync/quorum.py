@@ -210,7 +210,7 @@ class Quorum:
         try:
             self.link.connect()  # other ranks connect once each is known to have a peer
             record = self._record()
-            greetings = self.link.gather(greeting(record, is_training=bool(self._known)))
+            greetings = self.link.gather(greeting(record.island))
             if mismatch := mismatch_in(greetings, record.island):
                 return mismatch
             self.link.authenticate()
