@@ -1,18 +1,33 @@
 # Sourced by the other scripts: functions that make or reuse .venv in the working directory and install the package.
 
-# The Lighthouse needs TorchFT, which has no wheel for a Python after 3.13.
-make_venv() {
-    local python="${PYTHON:-python3.13}"
-    if [ -z "${PYTHON:-}" ] && ! "$python" -V &>/dev/null && command -v micromamba >/dev/null; then
-        micromamba create -q -y -p "$PWD/.venv/python" -c conda-forge python=3.13
-        python=.venv/python/bin/python3.13
+# executable_of COMMAND: print the path of that Python if it is new enough.
+executable_of() { "$1" -c 'import sys; sys.version_info >= (3, 13) or sys.exit(1); print(sys.executable)' 2>/dev/null; }
+
+# The Lighthouse needs TorchFT, which has no wheel for a Python after 3.13. Any later Python can train through the hub.
+# In the checkout, pyenv would offer only the version in .python-version, so the search happens outside it.
+find_python() {
+    if [ -n "${PYTHON:-}" ]; then
+        executable_of "$PYTHON"
+        return
     fi
-    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 13))' || {
-        echo "$0: needs Python 3.13, and $python is missing or older; install it or micromamba, or set PYTHON to it" >&2
+    (cd / && executable_of python3.13) && return
+    if command -v micromamba >/dev/null && micromamba create -q -y -p "$PWD/.venv/python" -c conda-forge python=3.13 >&2; then
+        executable_of .venv/python/bin/python3.13
+        return
+    fi
+    (cd / && { executable_of python3 || executable_of python3.15 || executable_of python3.14; })
+}
+
+make_venv() {
+    local python
+    python="$(find_python)" || {
+        echo "$0: needs Python 3.13 or later, and ${PYTHON:-python3} is missing or older; install one, or set PYTHON to it" >&2
         exit 2
     }
     "$python" -m venv .venv
 }
+
+has_torchft() { .venv/bin/python -c 'import importlib.util, sys; sys.exit(not importlib.util.find_spec("torchft"))'; }
 
 # install_package STAMP PACKAGE [SUPERSET_STAMP]: pip install -e PACKAGE, unless it or a superset is already installed for
 # this pyproject.toml. Stamps are files in .venv that contain the hash of pyproject.toml.

@@ -23,12 +23,15 @@ if os.environ.get("DILOCO_SEED") == "random":  # drawn once; worker processes in
 
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import chdir
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.helpers import fork_server
+from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.seeds import SEED
 from torchtitan_diloco.net import tokens
 from torchtitan_diloco.util import runtime
@@ -48,10 +51,12 @@ settings.register_profile(
 )
 settings.load_profile("project")
 
-if "XDG_CACHE_HOME" not in os.environ:
-    # Keep corpus stamps out of the home folder.
+# The account's corpus stamps and site profiles must not reach a test. pytest's workers share the folders of their parent.
+if "PYTEST_XDIST_WORKER" not in os.environ:
     CACHE = tempfile.TemporaryDirectory(prefix="tests-cache-")
+    CONFIG = tempfile.TemporaryDirectory(prefix="tests-config-")
     os.environ["XDG_CACHE_HOME"] = CACHE.name
+    os.environ["XDG_CONFIG_HOME"] = CONFIG.name
 
 # The account's tokens stay out of the home folder too. Each process that starts tests has its own.
 TOKENS = tempfile.TemporaryDirectory(prefix="tests-tokens-")
@@ -73,6 +78,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("torchft"):
+        require_torchft()
     fork_server.enabled = item.get_closest_marker("real_processes") is None
 
 
@@ -106,6 +113,13 @@ def pytest_unconfigure() -> None:
     """Let the interpreter collect everything at its exit, or Triton's bindings would report the frozen objects as leaks."""
     gc.unfreeze()
     atexit.unregister(gc.freeze)  # see scripts/test_env.sh
+
+
+@pytest.fixture(scope="session", autouse=True)
+def outside_the_checkout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Work in an empty folder. In the checkout, a recipe would find the user's own run of it in ``outputs/``."""
+    with chdir(tmp_path_factory.mktemp("cwd")):
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,7 @@ jobs:
         with:
           python-version: |
             3.13
-            3.14
+            3.15
       - name: Free the disk for three CUDA builds of PyTorch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
       - name: Lint and test

@@ -10,9 +10,8 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from torchft.coordination import LighthouseServer
-
 from tests.golden.island import Case, DefaultCase, Plan
+from tests.helpers.optional_torchft import lighthouse_server
 
 REPO = Path(__file__).parents[2]
 
@@ -45,7 +44,7 @@ def run_gloo(
     with ExitStack() as cleanup:
         described = []
         for run in runs:
-            server = LighthouseServer(
+            server = lighthouse_server(
                 bind="127.0.0.1:0",
                 min_replicas=1,
                 join_timeout_ms=1000,

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.helpers.gateway_process import REPO
+from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.timeouts import port_of
 
 HEARTBEAT_S = 1.5
@@ -59,6 +60,7 @@ class LighthouseProcess:
 
     def start(self) -> None:
         """Start the Lighthouse and wait until it listens."""
+        require_torchft()
         port_file = self._folder / "lighthouse-port"
         port_file.unlink(missing_ok=True)
         command = [

@@ -21,9 +21,9 @@ from tempfile import TemporaryDirectory
 import psutil
 import torch
 from torch import nn
-from torchft.coordination import LighthouseServer
 
 from tests.helpers.methods import method_of
+from tests.helpers.optional_torchft import lighthouse_server
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,
@@ -129,7 +129,7 @@ def peer(
 def measure(megabytes: int, settings: dict) -> dict[str, int]:
     torch.set_num_threads(1)
     gc.disable()  # as in TorchTitan's trainer
-    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=300, quorum_tick_ms=20)
+    server = lighthouse_server(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=300, quorum_tick_ms=20)
     address = f"http://127.0.0.1:{server.address().rsplit(':', 1)[1]}"
     context = multiprocessing.get_context("spawn")
     news, has_joined = context.Queue(), context.Event()

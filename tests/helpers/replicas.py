@@ -15,10 +15,10 @@ from typing import Any
 
 import torch
 from torch import nn
-from torchft.coordination import LighthouseServer
 
 from harness.ports import free_port
 from tests.helpers.access import KEY
+from tests.helpers.optional_torchft import lighthouse_server
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
@@ -41,7 +41,7 @@ TIMEOUT_S = 20.0  # torch's store does a DNS lookup per connection, which can be
 @contextmanager
 def lighthouse() -> Iterator[str]:
     """The address of a Lighthouse that notices within seconds that an island is gone, and waits for a slow one."""
-    server = LighthouseServer(
+    server = lighthouse_server(
         bind="127.0.0.1:0",
         min_replicas=1,
         join_timeout_ms=60_000,

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import torch
 from torch import nn
-from torchft.coordination import LighthouseServer
 
 from tests.golden.compare import rounds
 from tests.helpers.link_failures import Proxy, cut_gloo
 from tests.helpers.methods import method_of
+from tests.helpers.optional_torchft import lighthouse_server
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
@@ -53,7 +53,7 @@ class ProxiedServer(ControlServer):
 def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[LighthouseConfig]:
     monkeypatch.setattr(data_plane, "CHUNK", CHUNK)
     monkeypatch.setattr(gloo, "ControlServer", ProxiedServer)
-    server = LighthouseServer(
+    server = lighthouse_server(
         bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=300, quorum_tick_ms=20, heartbeat_timeout_ms=5000
     )
     port = server.address().rsplit(":", 1)[1]

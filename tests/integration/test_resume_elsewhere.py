@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 import torch
-from torchft.coordination import LighthouseServer
 
 from harness.events import events
 from harness.ports import free_port
 from tests.helpers.checkpointed_island import EVERY, SAVE_EVERY, steps_trained
 from tests.helpers.forked_ranks import facts, run_cases
+from tests.helpers.optional_torchft import lighthouse_server
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.store.commit_marker import checkpoints
 from torchtitan_diloco.store.folder import StepPaths
@@ -87,7 +87,7 @@ def cases(folder: Path, corpus: Path, lighthouse: str) -> dict[str, dict[str, An
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[Path]:
     folder = tmp_path_factory.mktemp("elsewhere")
-    server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=500, quorum_tick_ms=20)
+    server = lighthouse_server(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=500, quorum_tick_ms=20)
     address = f"http://127.0.0.1:{server.address().rsplit(':', 1)[1]}"
     run_cases(folder, cases(folder, corpus, address))
     yield folder

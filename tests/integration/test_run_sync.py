@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from torchft.coordination import LighthouseServer
 
 from harness.real_run import (
     QUICKSTART,
@@ -19,6 +18,7 @@ from harness.real_run import (
     write_config,
 )
 from tests.helpers import event_schema
+from tests.helpers.optional_torchft import lighthouse_server
 from torchtitan_diloco.cli.data import main as data_command
 
 pytestmark = pytest.mark.slow
@@ -171,7 +171,7 @@ def test_the_audit_finds_no_sample_that_was_consumed_twice(
 
 def test_islands_with_different_layouts_are_refused_in_one_sentence(tmp_path: Path, corpus: Path) -> None:
     """Started by hand, so that no launcher sees both: island 1 has two ranks, and a learning rate of its own."""
-    server = LighthouseServer(
+    server = lighthouse_server(
         bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=1000, heartbeat_timeout_ms=3000
     )
     with contextlib.ExitStack() as stack:

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 from harness.real_run import local_run, offline, write_config
 from torchtitan_diloco.data.auditing.audit import audit_run
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.torchft]
 
 # The run never reaches its last step, so no assertion depends on how fast an island restarts.
 ARGUMENTS = (

@@ -222,6 +222,7 @@ class Cluster:
             "SLURM_CONF": str(self.conf),
             "PATH": f"{self.folder / 'bin'}:{path}",
             "HOME": str(home),
+            "XDG_CONFIG_HOME": str(home / ".config"),
             "XDG_CACHE_HOME": str(home / ".cache"),
             "TORCHINDUCTOR_CACHE_DIR": str(home / ".cache" / "inductor"),
             "USER": USER.pw_name,

@@ -180,7 +180,8 @@ def declared_requirements() -> dict[str, Requirement]:
 def test_every_imported_package_is_declared():
     """Each of them is imported under the name of its distribution."""
     imported = {item.name.partition(".")[0] for items in IMPORTS.values() for item in items}
-    assert imported - {PACKAGE, *sys.stdlib_module_names} - declared_requirements().keys() == set()
+    # Only the adapter of TorchTitan 0.4 and later imports grain, which those versions require. It has no wheel for 3.15.
+    assert imported - {PACKAGE, *sys.stdlib_module_names} - declared_requirements().keys() == {"grain"}
 
 
 @pytest.mark.parametrize("name", ["h11", "uvicorn"])

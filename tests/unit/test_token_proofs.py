@@ -21,6 +21,7 @@ import torchtitan_diloco
 from harness.threaded_run import serving
 from tests.helpers.access import KEY
 from tests.helpers.marks import NAME, believed, signed, unsigned
+from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import TransportConfig
@@ -276,7 +277,9 @@ REPLACING = replace(AMENDING, began=9, replaces=5)
 
 @pytest.fixture
 def lighthouse():
-    coordination = pytest.importorskip("torchft.coordination")
+    require_torchft()
+    from torchft import coordination
+
     server = coordination.LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
     yield address, coordination.LighthouseClient(address, connect_timeout=timedelta(seconds=HANG_S))

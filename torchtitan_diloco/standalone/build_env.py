@@ -48,7 +48,7 @@ ACTIONS = {
     "image": (
         "FILE.sif [BASE]",
         "Build an Apptainer image with everything in it, on a machine that has internet access and the cluster's processor "
-        "architecture. BASE is a base image with Python 3.13 or 3.14, such as the centre's image with its network "
+        "architecture. BASE is a base image with Python 3.13 or later, such as the centre's image with its network "
         "libraries: a local .sif file, or a name in a registry (default: python:3.13).",
     ),
     "here": (
@@ -63,6 +63,7 @@ INSTALLER_FILES = ("RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_ca
 TORCH_BUILD = re.compile(r"/(cu[0-9]+|rocm[0-9.]+|xpu|cpu)/*$")
 GPU_PLATFORM = """from torch.version import cuda, hip
 print("ROCm" if hip else "CUDA " + cuda.split(".")[0] if cuda else "")"""
+PYTHON_VERSION = "import platform; print(platform.python_version())"
 TORCH_VERSION = "from importlib.metadata import version; print(version('torch'))"
 TORCHTITAN_VERSION = "from importlib.metadata import version; print(version('torchtitan'))"
 
@@ -99,7 +100,10 @@ class Source:
         return str(re.findall(pattern, file.read_text(encoding="utf-8"), re.MULTILINE)[0])
 
     def tested_torch(self, name: str = "torch") -> str:
-        return str(re.findall(rf"(?m)^{name}==\S+", self.constraints.read_text(encoding="utf-8"))[0])
+        """Return the constraint on a package for the chosen interpreter. Of several lines, the last that applies wins."""
+        pattern = rf'(?m)^({name}==[\d.*]+)(?:; python_version >= "(.*)")?'
+        lines = re.findall(pattern, self.constraints.read_text(encoding="utf-8"))
+        return str([pin for pin, since in lines if not since or is_python_at_least(since)][-1])
 
     def copy_to(self, folder: Path) -> List[str]:
         """Copy what a build needs, so that leftovers of one build do not end up in the next. Return the names."""
@@ -145,6 +149,11 @@ def call(*command: object, env: Optional[Dict[str, str]] = None, cwd: Optional[P
 
 def python() -> str:
     return os.environ.get("PYTHON") or sys.executable
+
+
+def is_python_at_least(version: str) -> bool:
+    """Return whether the chosen interpreter has this version, such as "3.15", or a later one."""
+    return series(output_of(PYTHON_VERSION)) >= series(version)
 
 
 def require_python() -> None:

@@ -30,7 +30,7 @@ method ``sync`` uses either. The other methods need just the Lighthouse.
 """
 INSTALL_TORCHFT = (
     'install TorchFT 0.2.0: `pip uninstall torchft-nightly; pip install --force-reinstall --no-deps "torchft==0.2.0"`, '
-    "or build that version from source on aarch64 or Python 3.14"
+    "or build that version from source on aarch64, or for a Python after 3.13"
 )
 
 # Runs in its own process: a broken driver may crash it, and its context must not occupy a GPU afterwards.
@@ -83,8 +83,16 @@ def pair_problem(torchtitan: str, torch: str) -> str:
 
 
 def _tested_pair() -> dict[str, str]:
-    """Return the release series of "torch" and "torchtitan" in the constraints file."""
-    return dict(re.findall(r"^(\w+)==(\d+\.\d+)", CONSTRAINTS.read_text(encoding="utf-8"), re.MULTILINE))
+    """Return the release series of "torch" and "torchtitan" that the constraints file gives this Python."""
+    from packaging.requirements import Requirement  # every command imports this module, and few need that
+
+    lines = CONSTRAINTS.read_text(encoding="utf-8").splitlines()
+    constraints = [Requirement(line) for line in lines if line and not line.startswith("#")]
+    return {
+        each.name: str(each.specifier).strip("=.*")
+        for each in constraints
+        if each.name in ("torch", "torchtitan") and (each.marker is None or each.marker.evaluate())
+    }
 
 
 def untested_note(torchtitan: str, torch: str) -> str:
@@ -108,6 +116,10 @@ def require_supported_pair() -> None:
 def needs_03(setting: str, remedy: str) -> str:
     """Return the error message for a setting that only TorchTitan 0.3 supports."""
     return Finding(f"{setting}: not supported with TorchTitan {SERIES}", f"{remedy}, or run `{INSTALL_03}`")
+
+
+def has_torchft() -> bool:
+    return importlib.util.find_spec("torchft") is not None
 
 
 def torchft_version() -> str | None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from harness.real_run import REPO
 from tests.helpers.codecs import WIRES, awkward, heavy_tailed, name_of
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.outer.codec import make_codec
@@ -54,7 +55,12 @@ def digests_in(capability: str, threads: int) -> str:
         "print(torch.backends.cpu.get_cpu_capability(), torch.get_num_threads()); print(digests())"
     )
     done = subprocess.run(
-        [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=HANG_S
+        [sys.executable, "-c", code],
+        cwd=REPO,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=HANG_S,
     )
     assert done.returncode == 0, done.stderr
     first, rest = done.stdout.split("\n", 1)

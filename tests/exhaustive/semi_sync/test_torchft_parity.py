@@ -17,6 +17,11 @@ from unittest.mock import create_autospec
 import pytest
 import torch
 from torch import nn
+
+from tests.helpers.optional_torchft import require_torchft
+
+require_torchft()
+
 from torchft.local_sgd import DiLoCo as TorchFTDiLoCo
 from torchft.manager import Manager
 from torchft.work import _DummyWork

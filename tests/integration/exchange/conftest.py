@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 
 import pytest
-from torchft.coordination import LighthouseServer
 
+from tests.helpers.optional_torchft import lighthouse_server
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 
 
 def serve(timeout_s: float = 2.0, join_timeout_s: float = 0.3) -> Iterator[LighthouseConfig]:
     """timeout_s: silence after which an island counts as gone. join_timeout_s: see ``LighthouseConfig``."""
-    server = LighthouseServer(
+    server = lighthouse_server(
         bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=int(1000 * join_timeout_s), quorum_tick_ms=20,
         heartbeat_timeout_ms=int(1000 * timeout_s),
     )  # fmt: skip

@@ -3,13 +3,12 @@
 import contextlib
 import sys
 
-from torchft.coordination import LighthouseServer
-
 from benchmarks import gossip_utilization
 from benchmarks import slow_link_goodput as benchmark
 from harness.events import events
 from harness.ports import free_port
 from harness.real_run import write_config
+from tests.helpers.optional_torchft import lighthouse_server
 from tests.helpers.timeouts import until_ready
 from tests.helpers.wan import needs_root
 
@@ -17,7 +16,7 @@ TORCHFT_TOKENS_PER_STEP = 64
 
 
 def test_torchft_is_not_credited_with_steps_that_a_result_or_a_heal_overwrites(tmp_path, corpus):
-    lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=60_000)
+    lighthouse = lighthouse_server(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=60_000)
     command = [
         *(sys.executable, "-m", "benchmarks.torchft_island"),
         *("--job.config_file", str(write_config(tmp_path, corpus)), "--training.steps", "10000"),

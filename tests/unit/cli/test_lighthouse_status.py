@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from harness.event_logs import EventLog
 from harness.ports import free_port
 from tests.helpers.marks import signed
+from tests.helpers.optional_torchft import require_torchft
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.marks import Mark, name_digest
@@ -111,6 +112,7 @@ def test_a_site_may_wait_for_as_long_as_the_file_says(command):
 
 @pytest.mark.ci
 def test_the_heartbeats_tell_a_killed_site_from_one_that_has_not_marked_for_long(command):
+    require_torchft()
     from torchft.coordination import LighthouseClient, LighthouseServer
 
     server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1)

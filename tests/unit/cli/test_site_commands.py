@@ -143,6 +143,7 @@ def test_here_installs_the_tested_pair_unless_that_would_replace_a_needed_build(
         build_env,
         "output_of",
         {
+            build_env.PYTHON_VERSION: "3.13.1",
             build_env.TORCH_VERSION: version,
             build_env.TORCHTITAN_VERSION: "",
             build_env.GPU_PLATFORM: gpus,

@@ -286,6 +286,26 @@ def test_the_default_interval_has_room_for_the_fragments_and_the_overlap(flags, 
     assert load(f"--semi_sync.{flags}").config.semi_sync.sync_every == steps
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        "method sync", "method gossip", "method local_sgd", "outer.adaptive false", "outer.name adamw", "outer.name sgd",
+        "codec.wire fp32", "codec.wire bf16", "merge.method rda", "num_islands 1",
+    ],
+)  # fmt: skip
+def test_a_stored_default_that_lapses_is_not_reported_as_a_setting_in_vain(change, tmp_path):
+    file = tmp_path / "plain.toml"
+    file.write_text('model.name = "llama3"\nsemi_sync = { method = "diloco", num_islands = 2 }')
+    stored = RunDefaults(load_config(file).defaults.values, DefaultsSource.RUN)
+    flags = f"--semi_sync.{change}".split()
+    if change.startswith(("method", "outer.name")):
+        flags += ["--semi_sync.outer.adaptive", "false"]
+    resolved = load_config(file, flags, defaults=stored)
+    assert [
+        note for note in resolved.notes if "has no effect" in note and note.key not in resolved.written
+    ] == []
+
+
 def test_a_lone_island_may_have_any_interval():
     assert not any(interval_notes(load("--semi_sync.num_islands 1", text='model.name = "llama3"').config))
 

@@ -6,6 +6,7 @@ import pytest
 
 from tests.helpers.access import KEY
 from tests.helpers.marks import believed, signed, unsigned
+from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -33,7 +34,9 @@ whose clock is behind, has then come back without its model."""
 
 @pytest.mark.ci
 def test_only_new_marks_are_decoded_and_a_long_page_is_read_less_often(tmp_path, monkeypatch):
-    coordination = pytest.importorskip("torchft.coordination")
+    require_torchft()
+    from torchft import coordination
+
     monkeypatch.setattr(mark_keeper, "BYTES_PER_S", 1000)
     server = coordination.LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"

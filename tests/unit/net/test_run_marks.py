@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from tests.helpers.marks import NAME, believed, signed
+from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.timeouts import HANG_S, port_of, until
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
@@ -64,13 +65,15 @@ def lighthouse(folder):
 
 @pytest.mark.ci
 def test_the_command_restores_the_marks_after_a_crash(tmp_path):
-    client_class = pytest.importorskip("torchft.coordination").LighthouseClient
+    require_torchft()
+    from torchft.coordination import LighthouseClient
+
     (tmp_path / "run.toml").write_text('[semi_sync]\nmethod = "diloco"\nnum_islands = 2\n')
     marks = [Mark(1, 5, standing=1 << 70, holders=(0, 2), since=1.5), Mark(0)]
     timeout = timedelta(seconds=HANG_S)
     with lighthouse(tmp_path) as address:
         for mark in marks:
-            client_class(address, connect_timeout=timeout).heartbeat(signed(mark), timeout=timeout)
+            LighthouseClient(address, connect_timeout=timeout).heartbeat(signed(mark), timeout=timeout)
             kept = tmp_path / "outputs/run" / RunPaths.lighthouse_marks
             until(lambda: kept.exists() and mark in believed(kept.read_text()), "the file")  # noqa: B023
     with lighthouse(tmp_path) as address:

@@ -3,6 +3,11 @@
 import sys
 
 import pytest
+
+from tests.helpers.optional_torchft import require_torchft
+
+require_torchft()
+
 import torchft.process_group
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig

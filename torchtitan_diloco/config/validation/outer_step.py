@@ -1,6 +1,6 @@
 """Errors, warnings and notes for the outer step: its optimizer, merge rules, moment averaging and codec."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
@@ -114,8 +114,11 @@ def broken_merging(config: RunConfig) -> Iterator[Broken]:
         )
 
 
-def merging_notes(config: RunConfig) -> Iterator[Finding]:
-    """Yield notes on settings that have no effect or are likely to diverge."""
+def merging_notes(config: RunConfig, written: Collection[str]) -> Iterator[Finding]:
+    """Yield notes on settings that have no effect or are likely to diverge.
+
+    Only a ``written`` key can be in vain. A default that the run has stored may lapse when another key changes.
+    """
     sync = config.semi_sync
     rules = _merge_rules(config)
     defaults = RunConfig()
@@ -123,7 +126,8 @@ def merging_notes(config: RunConfig) -> Iterator[Finding]:
         return
     remedy = "use that too, or remove this key"
     for key, readers in _unread_keys(config):
-        yield Finding(f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}", remedy)
+        if f"semi_sync.outer.{key}" in written:
+            yield Finding(f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}", remedy)
     needs = {
         "outer.fade_ratio": (sync.outer.adaptive, f"{ADAPTIVE} = true"),
         **{
@@ -138,7 +142,7 @@ def merging_notes(config: RunConfig) -> Iterator[Finding]:
     }
     for name, (used, needed) in needs.items():
         key = f"semi_sync.{name}"
-        if not used and get(config, key) != get(defaults, key):
+        if not used and key in written and get(config, key) != get(defaults, key):
             yield Finding(f"{key}: has no effect without {needed}", remedy)
     if sync.outer.name == "adamw" and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
         yield Finding(
@@ -185,7 +189,7 @@ def broken_codec(config: RunConfig) -> Iterator[Broken]:
         )
 
 
-def codec_notes(config: RunConfig) -> Iterator[Finding]:
+def codec_notes(config: RunConfig, written: Collection[str]) -> Iterator[Finding]:
     """Yield notes on codec settings that have no effect, or that lose most of a sparse delta."""
     sync = config.semi_sync
     codec = config.semi_sync.codec
@@ -196,14 +200,20 @@ def codec_notes(config: RunConfig) -> Iterator[Finding]:
         config.transport.traits.uses_hub or _merges_by_tensor(sync) or sync.num_islands > ALL_GATHER_ISLANDS
     )
     result = codec.result_wire if has_result else "exact"
-    if codec.error_feedback and codec.wire == "fp32" and result in ("exact", "fp32"):
+    own = {key.removeprefix("semi_sync.codec.") for key in written}
+    if (
+        "error_feedback" in own
+        and codec.error_feedback
+        and codec.wire == "fp32"
+        and result in ("exact", "fp32")
+    ):
         yield Finding(
             f"semi_sync.codec.error_feedback: has no effect with {wire}, which loses nothing", "remove it"
         )
     rounds = any(
         "stochastic" in WIRE_SETTINGS.get(name, ("stochastic",)) for name in {codec.wire, result} - {"exact"}
     )
-    if codec.rounding == "stochastic" and not rounds:
+    if "rounding" in own and codec.rounding == "stochastic" and not rounds:
         why = "does not round" if codec.wire == "fp32" else "always takes the nearest level"
         yield Finding(f"semi_sync.codec.rounding: has no effect with {wire}, which {why}", "remove it")
     if codec.density and codec.wire in SPARSE:
@@ -214,18 +224,18 @@ def codec_notes(config: RunConfig) -> Iterator[Finding]:
                 f"semi_sync.codec.density: {wire} rounds {codec.density:g} to {sent:.3g}, a multiple of 1/{steps}",
                 "write such a multiple",
             )
-    if codec.error_decay != 1 and not codec.error_feedback:
+    if "error_decay" in own and codec.error_decay != 1 and not codec.error_feedback:
         yield Finding(
             "semi_sync.codec.error_decay: has no effect without semi_sync.codec.error_feedback = true",
             "remove it",
         )
-    if not has_result and codec.result not in ("wire", "exact"):
+    if "result" in own and not has_result and codec.result not in ("wire", "exact"):
         yield Finding(
             f"semi_sync.codec.result: has no effect with up to {ALL_GATHER_ISLANDS} islands and no hub, where each "
             "computes the exact mean",
             "remove it",
         )
-    if codec.result_feedback and result in ("exact", "fp32"):
+    if "result_feedback" in own and codec.result_feedback and result in ("exact", "fp32"):
         yield Finding(
             "semi_sync.codec.result_feedback: has no effect, because the merged delta is exact", "remove it"
         )

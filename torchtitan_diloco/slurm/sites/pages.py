@@ -25,7 +25,7 @@ check the values and [override those that differ](../guides/slurm.md#change-a-pr
 
 ## Install
 
-Unless the site's page gives another command, run this in a checkout, with Python 3.13 (or 3.14 for the hub) as `python3`:
+Unless the site's page gives another command, run this in a checkout, with Python 3.13 (or later for the hub) as `python3`:
 
 ```sh
 {_USUAL_COMMAND}

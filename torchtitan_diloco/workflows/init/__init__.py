@@ -7,9 +7,12 @@ import shlex
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.util.versions import has_torchft
 from torchtitan_diloco.workflows.init.draft import OF_CLUSTERS, Draft, Inputs
 
 CLUSTER_RECIPE = "llama3_150m"
+FIRST_RECIPES = ("quickstart", "chat")
+"""The recipes for a first run on one machine, which must work without TorchFT too."""
 
 
 def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
@@ -28,6 +31,8 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
     for option in OF_CLUSTERS:
         if getattr(inputs, option):
             raise UserError(f"--{option.replace('_', '-')}: describes a run on clusters; give --sites too")
+    if name in FIRST_RECIPES and not has_torchft():
+        draft.put("transport.kind", "hub", '"gloo" needs TorchFT, which is not installed')
     if inputs == Inputs():
         return draft
     if not inputs.text:

@@ -1,6 +1,5 @@
 """Select the rendezvous server of a local run (Lighthouse, hub or none), and run it as a child process on a free port."""
 
-import importlib.util
 import os
 import sys
 import time
@@ -15,6 +14,7 @@ from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.util.process import LAUNCHER_PID
+from torchtitan_diloco.util.versions import has_torchft
 from torchtitan_diloco.workflows.run.supervisor import LoggedChild
 
 START_WAIT_S = 60.0
@@ -92,10 +92,10 @@ def join_timeout_s(config: RunConfig) -> float:
 
 
 def require_torchft() -> None:
-    if importlib.util.find_spec("torchft") is None:
+    if not has_torchft():
         raise UserError(
             "lighthouse: torchft is not installed (it has no aarch64 wheel, and none for Python 3.14 or newer); use "
-            'transport.kind = "hub" or Python 3.13 on x86-64, or set lighthouse.address to a Lighthouse elsewhere'
+            'transport.kind = "hub" (--transport.kind hub), or Python 3.13 on x86-64'
         )
 
 

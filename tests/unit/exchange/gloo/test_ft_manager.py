@@ -6,6 +6,11 @@ from datetime import timedelta
 
 import pytest
 import torch
+
+from tests.helpers.optional_torchft import require_torchft
+
+require_torchft()
+
 from torchft.process_group import ProcessGroupGloo
 
 from tests.helpers.access import KEY

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from harness.hub_islands import RUN, fragments_of, settings_of
+from harness.real_run import REPO
 from harness.sites import virtual_network
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.counting_sites import Fleet
@@ -24,7 +25,7 @@ from torchtitan_diloco.outer.state import OuterState
 
 FADE_SETTING = "semi_sync.outer.fade_ratio"
 
-QUICKSTART = "train_configs/quickstart.toml"
+QUICKSTART = REPO / "train_configs/quickstart.toml"
 
 
 @pytest.mark.parametrize(
