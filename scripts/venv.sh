@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Sourced by the other scripts: functions that make or reuse .venv in the working directory and install the package.
 
 # executable_of COMMAND: print the path of that Python if it is new enough.

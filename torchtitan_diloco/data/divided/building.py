@@ -73,15 +73,16 @@ def divide(
     *,
     accepts_copies: bool = False,
     choice: Choice = EVERY_FILE,
+    setting: str = _INPUT,
 ) -> Division:
     """Divide a corpus on this machine. All its parts are made at once, unless it is text.
 
-    Raises UserError. Equal files are treated as by `prepare`.
+    Raises UserError. Equal files are treated as by `prepare`. ``setting`` names the input in messages.
     """
     root = Location.of(given).root
     if is_divided(given) or is_dataset_name(given):
         raise UserError(
-            f"{_INPUT}: {given} is not an undivided corpus on this machine; give its files, or {_LIST}"
+            f"{setting}: {given} is not an undivided corpus on this machine; give its files, or {_LIST}"
         )
     if os.path.isdir(given) and output.resolve().is_relative_to(root.resolve()):
         raise UserError(f"{_OUTPUT}: {output} lies inside the input {given}; give another folder")
@@ -94,14 +95,14 @@ def divide(
             f"data.sources.exclude: applies to text, but {given} holds tokens; select its files with a pattern instead"
         )
     if is_prepared:
-        manifest = verify_once(given, setting=_INPUT)
+        manifest = verify_once(given, setting=setting)
         files = [
             File(one.name, one.bytes, one.sha256) for one in manifest.files if one.name.endswith(".arrow")
         ]
         kind = "prepared"
-        make = partial(_link_prepared, open_corpus(root, setting=_INPUT))
+        make = partial(_link_prepared, open_corpus(root, setting=setting))
     elif has_tokens:
-        source = TokenSource(given, _INPUT)
+        source = TokenSource(given, setting)
         scanned = source.verify()
         if suspicions := source.suspicions(scanned):
             raise UserError(suspicions)
@@ -113,15 +114,15 @@ def divide(
         make = partial(_link_tokens, root)
     else:
         hashes = choice.hashes or InputHashes.of_corpus(output)
-        files = _hashed_text(given, root, form, replace(choice, hashes=hashes))
+        files = _hashed_text(given, root, form, replace(choice, hashes=hashes), setting)
         if form != "file":
             is_accepted = accepts_copies or is_pattern(given) or is_divided(output)
             names = [file.name for file in files]
-            _check_overlap(names, f"{_INPUT}: {given}", selection.BY_PATTERN, is_accepted=is_accepted)
+            _check_overlap(names, f"{setting}: {given}", selection.BY_PATTERN, is_accepted=is_accepted)
     # The files of the other kinds have passed their own checks, or the user has accepted them.
     accepts_copies = accepts_copies or kind != "text" or is_pattern(given)
-    division = Division.of(files, kind, _INPUT)
-    _store(division, output, _INPUT, whole=form == "file", accepts_copies=accepts_copies)
+    division = Division.of(files, kind, setting)
+    _store(division, output, setting, whole=form == "file", accepts_copies=accepts_copies)
     for number, part in enumerate(division.parts):
         if make and not part_folder(output, number).exists():
             _publish(partial(make, part), part_folder(output, number))
@@ -150,8 +151,8 @@ def _is_text_pattern(given: str) -> bool:
     )
 
 
-def _hashed_text(given: str, root: Path, form: Format, choice: Choice) -> list[File]:
-    found = Sources.find([given], "text", _INPUT, form, choice)
+def _hashed_text(given: str, root: Path, form: Format, choice: Choice, setting: str) -> list[File]:
+    found = Sources.find([given], "text", setting, form, choice)
     for warning in choice.idle_warnings():
         logger.warning("%s", warning)
     return [
@@ -266,14 +267,16 @@ def default_format_of_parts(output: Path) -> Format:
     return default_format(first, (Path(file.name) for file in division.files))
 
 
-def prepare_share(inputs: Sequence[str], output: Path, share: str, tokenize: Tokenize) -> list[Path]:
+def prepare_share(
+    inputs: Sequence[str], output: Path, share: str, tokenize: Tokenize, setting: str = _INPUT
+) -> list[Path]:
     """Make the missing parts of a share from the files below the one input, and return all its parts.
 
-    The inputs of the parts that exist are not needed. Raises UserError.
+    The inputs of the parts that exist are not needed. ``setting`` names the input in messages. Raises UserError.
     """
     division = load_division(output, _OUTPUT)
     if len(inputs) != 1:
-        raise UserError(f"{_INPUT}: with --share, give the one folder that holds the files of `data files`")
+        raise UserError(f"{setting}: with --share, give the one folder that holds the files of `data files`")
     root = Location.of(inputs[0]).root
     numbers = held_parts(division, share, "--share")
     missing = missing_parts(output, division, share, _OUTPUT)
@@ -286,16 +289,16 @@ def prepare_share(inputs: Sequence[str], output: Path, share: str, tokenize: Tok
     needed = [file for number in missing for file in division.parts[number]]
     if absent := [name for file in needed for name in file.names if not os.path.isfile(root / name)]:
         raise Absent(
-            f"{_INPUT}: {root} lacks {first_names(absent, NAMED)}; fetch the files that `data files` lists"
+            f"{setting}: {root} lacks {first_names(absent, NAMED)}; fetch the files that `data files` lists"
         )
     here = [File(file.name, (root / file.name).stat().st_size) for file in needed]
-    require_files(needed, here, root, _INPUT)
+    require_files(needed, here, root, setting)
     for number in numbers:
         files, folder = division.parts[number], part_folder(output, number)
         if number in missing and division.kind == "tokens":
-            _publish(partial(_link_checked, root, files), folder)
+            _publish(partial(_link_checked, root, files, setting), folder)
         elif number in missing:
-            check = partial(require_inputs, files, where=root, setting=_INPUT)
+            check = partial(require_inputs, files, where=root, setting=setting)
             tokenize([root / file.name for file in files], folder, check)
         check_part(output, division, number, _OUTPUT, scan=True)
     folders = {number: part_folder(output, number) for number in numbers}
@@ -329,10 +332,10 @@ def _link_tokens(root: Path, files: Sequence[File], folder: Path) -> None:
         _link(root / name, folder / name)
 
 
-def _link_checked(root: Path, files: Sequence[File], folder: Path) -> None:
+def _link_checked(root: Path, files: Sequence[File], setting: str, folder: Path) -> None:
     """Link downloaded files. A foreign one leaves no part behind."""
     _link_tokens(root, files, folder)
-    require_files(files, token_entries(TokenSource(folder, _INPUT).verify(), folder), root, _INPUT)
+    require_files(files, token_entries(TokenSource(folder, setting).verify(), folder), root, setting)
 
 
 def _link_prepared(whole: Corpus, files: Sequence[File], folder: Path) -> None:

@@ -21,6 +21,7 @@ from torchtitan_diloco.data.preparing.formats import (
     DELIMITERS,
     HEAD_BYTES,
     READ_ERRORS,
+    TEXT_KEY,
     BadInput,
     BrokenFile,
     Format,
@@ -317,7 +318,7 @@ def _require_text_column(schema: pa.Schema, path: Path, text_key: str, setting: 
         columns = ", ".join(f"{field.name} ({field.type})" for field in schema)
         raise BrokenFile.at(
             path,
-            f"{setting}: {path} has no column {text_key!r} with text (see --text-key); it has {columns}",
+            f"{setting}: {path} has no column {text_key!r} with text (see {TEXT_KEY}); it has {columns}",
             may_lack_key=True,
         )
 

@@ -28,6 +28,9 @@ _CODE_SUFFIX = re.compile(
     r"sol|sql|proto|sh|bash|zsh|ps1|bat|tcl|cmake|mk|gradle|tf|nix|toml|yaml|yml|ini|cfg|diff|patch)"
 )
 
+TEXT_KEY = "--text-key, or the source's text_key"
+"""How a message names that option, since the readers serve both a command line and a run's file."""
+
 HEAD_BYTES = 1 << 16
 JSONL_SUFFIXES = (".jsonl", ".ndjson", ".json")
 DELIMITERS = ",\t;|"
@@ -62,6 +65,11 @@ _UNSUPPORTED = {
     rb"\xff\xfe|\xfe\xff": "not UTF-8 text but UTF-16; convert it with `iconv -f utf-16 -t utf-8`",
 }
 _UNSUPPORTED_MAGIC = {re.compile(magic, re.DOTALL): problem for magic, problem in _UNSUPPORTED.items()}
+
+
+def format_option(name: Format) -> str:
+    """Spell the choice of a format for a message, like `TEXT_KEY`."""
+    return f'--format {name} (in a source, format = "{name}")'
 
 
 class BadInput(ValueError):
@@ -208,6 +216,7 @@ def _delimited_format(text: str, suffix: str, text_key: str) -> Format | None:
         if len(rows) > 2 and (header or tabbed) and suffix not in (".csv", ".tsv"):
             raise BadInput(
                 1,
-                f"looks like a table without a column {text_key!r}; give --text-key, or --format text or lines",
+                f"looks like a table without a column {text_key!r} (see {TEXT_KEY}); if it is plain text, "
+                f"give {format_option('text')}",
             )
     return "csv" if suffix == ".csv" else "tsv" if suffix == ".tsv" else None

@@ -12,9 +12,11 @@ from pathlib import Path
 
 from torchtitan_diloco.data.preparing.formats import (
     SEPARATOR_LINE,
+    TEXT_KEY,
     BadInput,
     BrokenFile,
     OnBadRow,
+    format_option,
     reject_row,
 )
 
@@ -227,7 +229,7 @@ class _JsonScanner:
 
 
 def _text_of(record: object, key: str, line: int) -> str | None:
-    missing = f"no text under the key {key!r} (see --text-key)"
+    missing = f"no text under the key {key!r} (see {TEXT_KEY})"
     if not isinstance(record, dict):
         raise BadInput(line, f"{missing}; the record is not a JSON object")
     if key not in record:
@@ -264,7 +266,11 @@ def csv_texts(
         skipinitialspace=0 < header.count(delimiter) == header.count(f"{delimiter} "),
         strict=True,
     )
-    hint = "; if quotes are ordinary characters, give --format tsv-unquoted" if delimiter == "\t" else ""
+    hint = (
+        f"; if quotes are ordinary characters, give {format_option('tsv-unquoted')}"
+        if delimiter == "\t"
+        else ""
+    )
     while True:
         number += len(source.row)
         source.row = []
@@ -297,7 +303,7 @@ def _columns(header: str, key: str, delimiters: str, line: int) -> tuple[str, li
             break
     if names.count(key) != 1:
         problem = "more than one column" if key in names else "no column"
-        raise BadInput(line, f"{problem} {key!r} (see --text-key) in the header {header.strip()[:200]!r}")
+        raise BadInput(line, f"{problem} {key!r} (see {TEXT_KEY}) in the header {header.strip()[:200]!r}")
     return delimiter, names
 
 

@@ -18,7 +18,7 @@ from torchtitan_diloco.data.hugging_face import ask, is_network_error
 from torchtitan_diloco.data.input_hashes import InputHashes
 from torchtitan_diloco.data.manifest import DATASET_DICT, DATASET_STATE, FILE_NAME, FileRecord, Manifest
 from torchtitan_diloco.data.preparing.documents import datasets_files
-from torchtitan_diloco.data.preparing.formats import Format, format_suffix, is_binary_file
+from torchtitan_diloco.data.preparing.formats import Format, format_option, format_suffix, is_binary_file
 from torchtitan_diloco.data.stamp import source_stamp
 from torchtitan_diloco.data.tokens.listing import Location
 from torchtitan_diloco.errors import Finding, UserError
@@ -239,7 +239,9 @@ def _folder_files(
     names = [name for name in names if name not in binary]
     skipped += [folder / name for name in sorted([*media, *binary])]
     if checked:
-        remedy = selection.BY_PATTERN + ("" if whole else ", or give --format file for notes or code")
+        remedy = selection.BY_PATTERN + (
+            "" if whole else f", or for notes or code give {format_option('file')}"
+        )
         selection.require_one_dataset(names, found, f"{setting}: {folder}", remedy, whole=whole)
     return names
 

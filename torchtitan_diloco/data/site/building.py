@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
@@ -81,7 +80,7 @@ class Builder:
         self._require_same_options(source)
         if not (is_renewed or is_unprepared(source)):
             return
-        with _in_terms_of(source):
+        with _offering_exclusion(source):
             if address := HubFiles.parse(source.prepare_from):
                 self._download(source, address)
             elif not is_divided(source.path):
@@ -119,8 +118,9 @@ class Builder:
             form=source.format or "auto",
             accepts_copies=self.accepts_copies,
             choice=indexing.local_choice(source),
+            setting=SETTING,
         )
-        with _in_terms_of(source):
+        with _offering_exclusion(source):
             indexing.ensure_index(source, write_index, renews=partial(self._is_renewed, source))
 
     def _is_renewed(self, source: DataSource) -> bool:
@@ -202,7 +202,7 @@ class Builder:
             choice = replace(choice, names=listing.texts())
         elif source.exclude or recorded_origin(source):
             record_origin(source)
-        with _in_terms_of(source):
+        with _offering_exclusion(source):
             self._tokenize(source, [input_of(source)], Path(source.path), source.format, choice)
 
     def _prepare_parts(self, source: DataSource) -> None:
@@ -216,8 +216,8 @@ class Builder:
             if not part.exists():  # another process may have made it meanwhile
                 self._tokenize(source, inputs, part, form, choice, check)
 
-        with _in_terms_of(source):
-            prepare_share([input_of(source)], output, source.share, tokenize)
+        with _offering_exclusion(source):
+            prepare_share([input_of(source)], output, source.share, tokenize, SETTING)
 
     def _tokenize(
         self,
@@ -307,23 +307,20 @@ def _excluded_input(source: DataSource) -> str:
 
 
 @contextmanager
-def _in_terms_of(source: DataSource) -> Iterator[None]:
-    """Name the keys of the source's table where an error names options, and say how to exclude a broken file."""
+def _offering_exclusion(source: DataSource) -> Iterator[None]:
+    """Add to the error for a broken file how the source's table can leave that file out."""
     try:
         yield
     except UserError as error:
-        message = str(error).replace("--text-key", "text_key").replace("--input:", f"{SETTING}:")
-        message = re.sub(r"--format ([\w-]+)", r'format = "\1"', message)
         broken = next(
             (one.path for one in error_chain(error) if isinstance(one, BrokenFile) and one.path), None
         )
         place = Location.of(input_of(source))
-        if broken and not place.is_single and broken.is_relative_to(place.root):
-            excluded = [*(source.exclude or ()), literal(name_below(place.root, broken))]
-            message += f"\nTo leave the file out, give the source at every site: exclude = {_shown(excluded)}"
-        if message == str(error):
+        if not broken or place.is_single or not broken.is_relative_to(place.root):
             raise
-        raise type(error)(message) from error
+        excluded = [*(source.exclude or ()), literal(name_below(place.root, broken))]
+        advice = f"To leave the file out, give the source at every site: exclude = {_shown(excluded)}"
+        raise type(error)(f"{error}\n{advice}") from error
 
 
 def _shown(patterns: Sequence[str]) -> str:

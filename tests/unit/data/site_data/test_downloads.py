@@ -151,7 +151,9 @@ def test_a_wrong_text_key_shows_in_the_first_file(site, hub, keys):
     site.write(WEB, text_key="content", **keys)
     for _ in range(2):
         printed = site.prepare(code=2)
-        assert "(see text_key)" in printed and "exclude" not in printed and len(downloads(hub.root)) == 1
+        assert (
+            "the source's text_key" in printed and "exclude" not in printed and len(downloads(hub.root)) == 1
+        )
 
 
 def test_whole_documents_may_begin_with_a_binary_file(site, hub):
