@@ -16,6 +16,7 @@ from torchtitan_diloco.config import defaults
 from torchtitan_diloco.config.parsing import titan_02
 from torchtitan_diloco.config.parsing.expansion import PATHS
 from torchtitan_diloco.config.schema.catalog import bases
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS, DataSource
 from torchtitan_diloco.config.schema.fields import (
     Kind,
     declared,
@@ -259,6 +260,11 @@ def _entry_rows(table: type) -> Iterator[tuple[str, ...]]:
     example: Any = table(**dict.fromkeys(required(table), ""))
     for name, kind in kinds(table).items():
         default = "required" if name in required(table) else _shown(getattr(example, name))
+        if (table, name) == (
+            DataSource,
+            "weight",
+        ):  # the field's own default serves only the runs that began with it
+            default = f"{_shown(BY_TOKENS)}, unless another source has a weight"
         yield f"`{name}`", _type(kind, ranges.get(name)), default, field_docs(table)[name]
 
 
