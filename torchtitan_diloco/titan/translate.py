@@ -49,55 +49,73 @@ def trainer_config(
         UserError: unknown model, flavor or tokenizer, or a combination that TorchTitan refuses.
     """
     require_supported(config)
-    from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
     from torchtitan_diloco.titan.loaders.tokenizer import Tokenizer
     from torchtitan_diloco.titan.model.loss import with_z_loss
-    from torchtitan_diloco.titan.validation import OwnValidator
 
     if V04:
         from torchtitan_diloco.titan.v04.translate import fill_fields
     else:
         from torchtitan_diloco.titan.v03.translate import fill_fields
 
-    c = config
-    given = dict(replace)
     base = base or island_base(config)
+    given = dict(replace)
     if "model_spec" not in given:
         given["model_spec"] = run_model(config, base=base)
     if "hf_assets_path" not in given:
         given["hf_assets_path"] = _assets_path(config)
-    if base and is_user_base(c.job.base):
-        cls = extended(cls, type(base.original if V04 else base))
-    if "tokenizer" not in replace and (not base or type(base.tokenizer) is HuggingFaceTokenizer.Config):
+    if "tokenizer" not in given and (not base or type(base.tokenizer) is HuggingFaceTokenizer.Config):
         given["tokenizer"] = Tokenizer.Config()
     given.setdefault("dump_folder", str(island_folder(config)))
     if "loss" not in given:
-        vocabulary = given["model_spec"].model.vocab_size
-        unchanged = base and inspected_base(config)  # `run_model` may have resized the model of ``base``
-        if base and (is_model_of_base(config, unchanged) or own_loss(config)):
-            given["loss"] = _with_vocabulary(base.loss, vocabulary, config, unchanged)
-        else:
-            inner = CrossEntropyLoss.Config(global_vocab_size=vocabulary)
-            given["loss"] = ChunkedLossWrapper.Config(loss_fn=inner)
-        if isinstance(loss := given["loss"], ChunkedLossWrapper.Config):  # it needs chunks of equal size
-            length = c.training.seq_len // c.parallelism.context_parallel_degree
-            loss.num_chunks = c.loss.num_chunks or math.gcd(loss.num_chunks, length)
-        elif c.loss.num_chunks:
-            raise UserError("loss.num_chunks: the loss of job.base is not chunked; remove this key")
-    if c.loss.z_loss:
-        given["loss"] = with_z_loss(given["loss"], c.loss.z_loss)
-    classes = {"checkpoint": checkpoint_cls, "metrics": metrics_cls, "validator": validator_cls}
-    if validator_cls and base and base.validator and reads_own_data(base.validator):
-        classes["validator"] = OwnValidator
-        _require_validation_places(config, base)
+        given["loss"] = _loss(config, base, given["model_spec"].model.vocab_size)
+    if config.loss.z_loss:
+        given["loss"] = with_z_loss(given["loss"], config.loss.z_loss)
+
+    if base and is_user_base(config.job.base):
+        cls = extended(cls, type(base.original if V04 else base))
+    validator = _validator_class(config, base, validator_cls)
+    classes = {"checkpoint": checkpoint_cls, "metrics": metrics_cls, "validator": validator}
     fill_fields(cls, config, base, classes, given)
-    for field in fields(cls) if base else ():
-        if field.init and hasattr(base, field.name):
-            given.setdefault(field.name, getattr(base, field.name))
     with refused_by_torchtitan():
-        return cls(**given)
+        return cls(**_fields_of_base(cls, base) | given)
+
+
+def _fields_of_base(cls: type, base: Any) -> dict[str, Any]:
+    """Return the fields of ``cls`` that ``base`` has too. Those that no setting covers keep these values."""
+    if not base:
+        return {}
+    names = [field.name for field in fields(cls) if field.init]
+    return {name: getattr(base, name) for name in names if hasattr(base, name)}
+
+
+def _loss(config: RunConfig, base: Any, vocabulary: int) -> Any:
+    """Return the config of the loss: that of job.base if it is the user's or fits the model, and else cross-entropy."""
+    from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
+
+    unchanged = base and inspected_base(config)  # `run_model` may have resized the model of ``base``
+    if base and (is_model_of_base(config, unchanged) or own_loss(config)):
+        loss = _with_vocabulary(base.loss, vocabulary, config, unchanged)
+    else:
+        loss = ChunkedLossWrapper.Config(loss_fn=CrossEntropyLoss.Config(global_vocab_size=vocabulary))
+    if isinstance(loss, ChunkedLossWrapper.Config):
+        length = config.training.seq_len // config.parallelism.context_parallel_degree
+        # The wrapper needs chunks of equal size.
+        loss.num_chunks = config.loss.num_chunks or math.gcd(loss.num_chunks, length)
+    elif config.loss.num_chunks:
+        raise UserError("loss.num_chunks: the loss of job.base is not chunked; remove this key")
+    return loss
+
+
+def _validator_class(config: RunConfig, base: Any, wanted: type | None) -> type | None:
+    """Return ``wanted``, unless the validator of job.base reads its own data. Raises UserError."""
+    from torchtitan_diloco.titan.validation import OwnValidator
+
+    if not (wanted and base and base.validator and reads_own_data(base.validator)):
+        return wanted
+    _require_validation_places(config, base)
+    return OwnValidator
 
 
 def _assets_path(config: RunConfig) -> str:
