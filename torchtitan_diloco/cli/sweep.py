@@ -1,10 +1,10 @@
 """`torchtitan-diloco sweep`: `run` for every point and seed of a grid, then `report`'s table with ranges."""
 
 import shlex
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
-from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -13,32 +13,15 @@ from rich.text import Text
 
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.run import request_of
-from torchtitan_diloco.config.folders import run_folder
-from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.parsing.expansion import escape
-from torchtitan_diloco.config.validation.errors import COMMAND_LINE
-from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError, writing_to
+from torchtitan_diloco.errors import EXIT_DONE, UserError
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.observe.views.terminal import grids, warning_lines, wide_console
-from torchtitan_diloco.util.files import write_whole
-from torchtitan_diloco.util.units import first_names
-from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.run.display import say
-from torchtitan_diloco.workflows.run.folder import DataIdentity, RunFolder
-from torchtitan_diloco.workflows.run.launch import Dependencies, Request
-from torchtitan_diloco.workflows.run.sweep.grid import SEED_KEYS, Arm, Point, expand, parse_axes, read_arms
-from torchtitan_diloco.workflows.run.sweep.inputs import Inputs
+from torchtitan_diloco.workflows.run.launch import Dependencies
+from torchtitan_diloco.workflows.run.sweep.execution import execute
+from torchtitan_diloco.workflows.run.sweep.grid import Arm, expand, parse_axes, read_arms
+from torchtitan_diloco.workflows.run.sweep.planning import Grid, Sweep, plan_sweep
 from torchtitan_diloco.workflows.run.sweep.results import Results
-from torchtitan_diloco.workflows.run.sweep.trials import (
-    FINAL,
-    RunNames,
-    Trial,
-    as_edition_2,
-    require_same_data,
-    require_same_inputs,
-    shared_state,
-    train,
-)
 
 
 @dataclass(kw_only=True, slots=True)
@@ -74,17 +57,6 @@ class SweepOptions:
 PARSER = Parser[SweepOptions]("sweep", SweepOptions, with_settings=SweepOptions)
 
 
-@dataclass(frozen=True, slots=True)
-class Sweep:
-    """A checked sweep. ``trials`` has all points of one seed before the next, so that early results cover the grid."""
-
-    folder: Path
-    trials: list[Trial]
-    keep_checkpoints: bool
-    outdated: int
-    """The number of stored runs with equal settings, but other code or initial weights."""
-
-
 def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
     edges = edges or Dependencies()
     options, overrides = parse(argv)
@@ -103,7 +75,7 @@ def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
     if options.dry_run:
         show(Results(sweep.trials))
         return EXIT_DONE
-    code = execute(sweep, edges)
+    code = execute(sweep, edges, show, keep_checkpoints=options.keep_checkpoints)
     say(edges.console, f"loss curves: torchtitan-diloco report {shlex.quote(str(sweep.folder))}/runs/*")
     if code != EXIT_DONE:
         say(edges.console, "Run the same command to resume. It also repeats the runs that failed.")
@@ -121,120 +93,18 @@ def parse(argv: Sequence[str]) -> tuple[SweepOptions, list[str]]:
 
 
 def plan(options: SweepOptions, overrides: Sequence[str]) -> Sweep:
-    """Check every point as `validate` and `run` do, without writing anything. Raises UserError with all problems."""
+    """Expand the arms and the grid, and check every point. Raises UserError with all problems."""
     arms = read_arms(options.arms) if options.arms else [Arm()]
     points = expand(arms, parse_axes(options.grid), overrides, options.seeds, options.max_runs)
-    _require_valid(options, overrides, points)
-    base = run_folder(_request(options, [*overrides, *points[0].overrides]).config)
-    folder = base.with_name(f"{base.name}.sweep")
-    names = RunNames(folder / "runs")
-    overrides = [*overrides, f"--job.dump_folder={escape(str(folder / 'runs'))}"]
-    trials = _trials(options, overrides, points)
-    if names.has_runs and all("job.edition" in trial.request.defaulted for trial in trials):
-        # Like a run, a sweep keeps the defaults that it began with. Its points could not be compared otherwise.
-        with suppress(UserError):
-            begun = _trials(options, [*overrides, "--job.edition=1"], points)
-            if any(names.began_before_1_0(trial.request) for trial in begun):
-                trials = begun
-    elif names.has_runs:
-        begun = list(map(as_edition_2, trials))
-        if any(
-            trial.request.config.job.edition == 2 and names.began_before_1_0(trial.request) for trial in begun
-        ):
-            trials = begun
-    for trial in trials:
-        trial.request.config.job.name = names.name(trial)
-    return Sweep(folder, trials, options.keep_checkpoints, len(names.outdated))
-
-
-def _trials(options: SweepOptions, overrides: Sequence[str], points: Sequence[Point]) -> list[Trial]:
-    trials = []
-    inputs: dict[str, Inputs] = {}
-    for seed in range(options.first_seed, options.first_seed + options.seeds):
-        for point in points:
-            seeds = (f"--{key}={seed}" for key in SEED_KEYS)
-            request = _request(options, [*overrides, *point.overrides, *seeds])
-            if point.label not in inputs:
-                inputs[point.label] = Inputs.of(request.config)
-            trials.append(Trial(point, seed, request, inputs[point.label]))
-    return trials
-
-
-def execute(sweep: Sweep, edges: Dependencies) -> int:
-    """Train the runs that have no result, print the table, write its CSV files and return the exit code."""
-    data = _prepare_data(sweep.trials, edges)
-    with closing(RunFolder(sweep.folder)):  # its lock keeps a second sweep from deleting a live run
-        require_same_data(sweep.trials, data)
-        with suppress(KeyboardInterrupt):
-            for number, trial in enumerate(sweep.trials, 1):
-                edges.stop.check()
-                if trial.outcome().state not in FINAL:
-                    require_same_inputs(trial)
-                    title = f"[{number}/{len(sweep.trials)}] {trial.label}"
-                    say(edges.console, title, style="bold")
-                    outcome = train(
-                        trial, data[trial.point.label], edges, keep_checkpoints=sweep.keep_checkpoints
-                    )
-                    say(edges.console, ": ".join(filter(None, (title, outcome.state, outcome.reason))))
-        results = Results(sweep.trials)
-        show(results)
-        for name, text in results.csv_files().items():
-            with writing_to(sweep.folder / name):
-                write_whole(sweep.folder / name, [text.encode()])
-            say(edges.console, f"wrote {sweep.folder / name}")
-    left = {run["state"] for run in results.runs}.difference(FINAL)
-    return EXIT_DONE if not left else EXIT_FAILED if left == {"failed"} else EXIT_RESUMABLE
+    seeds = range(options.first_seed, options.first_seed + options.seeds)
+    # An island that restarts loses tokens, which would bias the comparison.
+    request = partial(
+        request_of, options.file, islands=None, ranks=options.ranks, max_restarts=0, fresh=False
+    )
+    return plan_sweep(Grid(options.file, overrides, points, seeds, request))
 
 
 def show(results: Results) -> None:
     console, table = wide_console(), results.table()
     parts = grids(table.columns, table.rows, console.width)
     console.print(Group(*parts, Text(printable(table.caption)), *warning_lines(results.warnings())))
-
-
-def _request(options: SweepOptions, overrides: Sequence[str]) -> Request:
-    # An island that restarts loses tokens, which would bias the comparison.
-    return request_of(options.file, overrides, islands=None, ranks=options.ranks, max_restarts=0, fresh=False)
-
-
-def _require_valid(options: SweepOptions, overrides: Sequence[str], points: Sequence[Point]) -> None:
-    """Report each problem once, with the points that have it."""
-    labels = defaultdict(list)
-    for point in points:
-        for problem in _problems(options, [*overrides, *point.overrides]):
-            labels[problem.removeprefix(f"{COMMAND_LINE}: ")].append(point.label)
-    lines = []
-    for problem, names in labels.items():
-        lines.append(problem if len(names) == len(points) else f"point {first_names(names, 1)}: {problem}")
-    if repeated := [label for label, n in Counter(point.label for point in points).items() if n > 1]:
-        lines.append(f"--arms: two points are called {repeated[0]}; rename an arm")
-    if lines:
-        raise UserError("\n".join(lines))
-
-
-def _problems(options: SweepOptions, overrides: Sequence[str]) -> list[str]:
-    seeded = [*overrides, *(f"--{key}={options.first_seed}" for key in SEED_KEYS)]
-    try:
-        request = _request(options, seeded)
-        errors = findings.errors_in(findings.check(load_config(options.file, seeded), findings.SWEEP))
-        found = [*errors, *shared_state(request.config, request.ranks)]
-    except UserError as error:
-        return str(error).splitlines()
-    if not request.config.validation.enable:
-        found.append(
-            "validation.enable: a sweep compares held-out losses; add --validation.enable true, and set "
-            "data.held_out or validation.dataset_path"
-        )
-    return list(dict.fromkeys(found))
-
-
-def _prepare_data(trials: Sequence[Trial], edges: Dependencies) -> dict[str, DataIdentity]:
-    """Prepare and check the corpora of every point before the first one trains."""
-    data = {}
-    for label, request in {trial.point.label: trial.request for trial in trials}.items():
-        try:
-            with edges.stop.interrupting():
-                data[label] = edges.prepare(request.config, request.ranks)
-        except UserError as error:
-            raise UserError(f"point {label}: {error}") from None
-    return data

@@ -13,7 +13,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.run.sweep.trials import settings_digest
+from torchtitan_diloco.workflows.run.sweep.names import settings_digest
 
 HOOKS = """
 import os, signal, threading

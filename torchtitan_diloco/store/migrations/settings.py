@@ -1,12 +1,12 @@
 """Migrate the settings and defaults of the runs that began before 1.0.
 
 Those runs did not store their defaults, so these are derived from the run's edition. Their settings are in model records,
-in a hub's run spec, in the names of a sweep's runs and in the file that `init` wrote.
+in a hub's run spec and in the file that `init` wrote.
 """
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from functools import cache
 from math import prod
 from pathlib import Path
@@ -72,17 +72,6 @@ _IDENTITY = "the model's identity is "
 _BUFFERS = 'the averaged buffers (None = island.buffers "outer_step", as before 0.9.0)'
 _DROPPED = ("the arithmetic of slots", "the feature ", "semi_sync.guard.")
 """Prefixes of the keys that are no longer compared."""
-
-_ADAPTIVE = ("semi_sync.outer.lr", "semi_sync.outer.momentum")
-"""Without an edition, these were the only defaults that followed from other settings."""
-_SYNC_EVERY = "semi_sync.sync_every"
-_TIMEOUTS = (
-    "transport.exchange_timeout_s",
-    "lighthouse.heartbeat_timeout_s",
-    "lighthouse.patience_s",
-    "hub.heartbeat_timeout_s",
-)
-"""In edition 2, gossip and sync had the schema's values for these."""
 
 
 @cache
@@ -237,56 +226,6 @@ def _entry(key: str, value: Any) -> dict[str, Any]:
     if key == _BUFFERS and (found := re.fullmatch(r"(\d+) with the digest (\w+)", value)):
         return {"model.averaged_buffers": {"count": int(found[1]), "digest": found[2]}}
     return {_RENAMED.get(key, key): value}
-
-
-def edition_2(*, is_adaptive: bool, is_gossip: bool, keeps_pace: bool) -> dict[str, Any]:
-    """Return the defaults of edition 2 that are not today's. ``keeps_pace`` is the default with a token budget."""
-    values: dict[str, Any] = {
-        _SYNC_EVERY: 100,
-        "island.rewarm_steps": None,
-        "semi_sync.keep_pace": keeps_pace,
-    }
-    values["lr_scheduler.warmup_steps"] = 200
-    fixed_step = {} if is_adaptive else {"semi_sync.outer.lr": 0.7, "semi_sync.outer.momentum": 0.9}
-    return values | fixed_step | ({"island.buffers": "outer_step"} if is_gossip else {})
-
-
-def settings_before_1_0(
-    settings: Mapping[str, str],
-    sources: Sequence[Mapping[str, str]],
-    defaulted: Collection[str],
-    edition: int,
-    sync_every: int,
-) -> dict[str, str]:
-    """Convert the settings of a sweep's run to those whose digest named it before 1.0. All values are TOML text.
-
-    Args:
-        sources: The fields of each [[data.sources]] table that differ from their defaults, and ``bos``.
-        defaulted: The keys whose values are this package's defaults.
-    """
-    dropped = set(defaulted) - set(_ADAPTIVE) if edition == 1 else set()
-    dropped |= {"island.buffers"}.intersection(defaulted)
-    if settings.get("semi_sync.method") in ('"gossip"', '"sync"'):
-        dropped |= set(_TIMEOUTS).intersection(defaulted)
-    found = {key: text for key, text in settings.items() if key not in dropped}
-    found.pop("job.edition", None)
-    found.pop(_SYNC_EVERY, None)
-    if sync_every != 100:
-        found[_SYNC_EVERY] = str(sync_every)
-    if edition == 2:
-        found["job.edition"] = "2"
-    if sources:
-        found["data.sources"] = f"[{', '.join(map(_source, sources))}]"
-    return {f"syncer{key[3:]}" if key.startswith("hub.") else key: text for key, text in found.items()}
-
-
-def _source(fields: Mapping[str, str]) -> str:
-    has_bos = "prepare_from" in fields and fields["bos"] != '"always"'
-    earlier = {**fields, "bos": '"tokenizer"'}
-    if earlier.get("format") == '"auto"':
-        del earlier["format"]
-    shown = (f"{name} = {text}" for name, text in earlier.items() if name != "bos" or has_bos)
-    return f"{{{', '.join(shown)}}}"
 
 
 def text_of_0_6(written: Settings, recipe: Settings) -> str | None:

@@ -1,39 +1,30 @@
 """The runs of a sweep: their folders, how they ended, and training one of them."""
 
-import hashlib
-import re
 import shutil
 from collections.abc import Callable, Iterable, Mapping
-from copy import deepcopy
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from torchtitan_diloco.config.defaults import can_keep_pace
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.parsing.reader import for_island
-from torchtitan_diloco.config.resolved import shown
-from torchtitan_diloco.config.schema.diloco import BY_TOKENS
-from torchtitan_diloco.config.schema.fields import get, keys, options, put
+from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.errors import DEFAULT, DEFAULT_OF_EDITION
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, writing_to
 from torchtitan_diloco.observe.reading import run_events
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.losses import lacks_final_validation
 from torchtitan_diloco.observe.views.tokens import accounts_of
-from torchtitan_diloco.outer.registry import is_option
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
-from torchtitan_diloco.store.migrations.settings import edition_2, settings_before_1_0
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.workflows.run.folder import DataIdentity
-from torchtitan_diloco.workflows.run.launch import DEVICE_DEFAULTS, Dependencies, Request, RunHooks, launch
+from torchtitan_diloco.workflows.run.launch import Dependencies, Request, RunHooks, launch
 from torchtitan_diloco.workflows.run.server import LocalServer
 from torchtitan_diloco.workflows.run.supervisor import Phase, Supervisor
-from torchtitan_diloco.workflows.run.sweep.grid import FOLDER_KEYS, Point
+from torchtitan_diloco.workflows.run.sweep.grid import Point
 from torchtitan_diloco.workflows.run.sweep.inputs import Inputs
 
 OUTCOME = "outcome.json"
@@ -78,95 +69,6 @@ class Trial:
             raise UserError(
                 f"{path} cannot be read ({error}); delete {self.folder} to repeat that run"
             ) from None
-
-
-class RunNames:
-    """Names each run after the digests of its settings and its ``Inputs``, so that it is reused only if both are equal.
-
-    Attributes:
-        outdated: The stored runs that ``name`` has passed over, because their inputs were different.
-    """
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._known = {path.name.rpartition("-")[2]: path.name for path in sorted(folder.glob("*-seed*-*"))}
-        self.has_runs = bool(self._known)
-        self.outdated: set[str] = set()
-
-    def began_before_1_0(self, request: Request) -> bool:
-        """Return whether a release before 1.0 has started the run with these settings."""
-        return _earlier_digest(request) in self._known
-
-    def name(self, trial: Trial) -> str:
-        """Return the name of an equal run, even if another point started it, or else a new one."""
-        settings = (_earlier_digest(trial.request), settings_digest(trial.request))
-        key = ".".join(filter(None, (settings[-1], trial.inputs.digest)))
-        if key not in self._known:
-            # Up to release 1.0.0, a name had no digest of the inputs. Their times show whether they have changed since.
-            for name in filter(None, map(self._known.get, settings)):
-                if not trial.inputs.digest or trial.inputs.changed_at <= _began_at(self._folder / name):
-                    return name
-            self.outdated |= {
-                name for each, name in self._known.items() if each.partition(".")[0] in settings
-            }
-        stem = re.sub(r"[^A-Za-z0-9_.=+-]+", "_", trial.point.label).lstrip(".-")[:120]
-        return self._known.setdefault(key, f"{stem}-seed{trial.seed}-{key}")
-
-
-def _began_at(folder: Path) -> float:
-    """Return the epoch time of the oldest entry in a run's folder."""
-    return min(path.lstat().st_mtime for path in (folder, *folder.iterdir()))
-
-
-def settings_digest(request: Request) -> str:
-    """Hash the settings that differ from their defaults, so that a version with more keys finds the same runs."""
-    return _digest(_changed_settings(request), request)
-
-
-def _changed_settings(request: Request) -> dict[str, str]:
-    default, ignored = RunConfig(), (*FOLDER_KEYS, "job.description", "job.callbacks")
-    explicit = set(DEVICE_DEFAULTS) - request.defaulted
-    return {
-        key: shown(get(request.config, key))
-        for key in (*keys(), *options(request.config))
-        if key in explicit
-        or is_option(key)
-        or (key not in ignored and get(request.config, key) != get(default, key))
-    }
-
-
-def _digest(settings: Mapping[str, str], request: Request) -> str:
-    lines = sorted(f"{key} = {text}" for key, text in settings.items())
-    return hashlib.sha256(repr((lines, request.ranks)).encode()).hexdigest()[:12]
-
-
-def _earlier_digest(request: Request) -> str:
-    origins = request.resolved.origins
-    defaulted = {key for key in origins if origins[key] in (DEFAULT, DEFAULT_OF_EDITION)}
-    sources = []
-    for source in request.config.data.sources:
-        changed = [f.name for f in fields(source) if f.name == "bos" or getattr(source, f.name) != f.default]
-        sources.append({name: shown(getattr(source, name)) for name in changed})
-    config = request.config
-    settings = settings_before_1_0(
-        _changed_settings(request), sources, defaulted, config.job.edition, config.semi_sync.sync_every
-    )
-    return _digest(settings, request)
-
-
-def as_edition_2(trial: Trial) -> Trial:
-    """Return the trial with the defaults that 0.9.0 gave a file with ``job.edition = 2``."""
-    config = deepcopy(trial.request.config)
-    sync = config.semi_sync
-    earlier = edition_2(
-        is_adaptive=sync.outer.adaptive, is_gossip=sync.traits.gossip, keeps_pace=can_keep_pace(config)
-    )
-    for key in earlier.keys() & trial.request.defaulted:
-        put(config, key, earlier[key])
-    for source in config.data.sources:
-        source.weight = 1.0 if source.weight == BY_TOKENS else source.weight
-        source.format = source.format or "auto"
-    return replace(trial, request=replace(trial.request, config=config))
 
 
 def shared_state(config: RunConfig, islands: Iterable[int]) -> list[str]:
