@@ -19,6 +19,7 @@ from torchtitan_diloco.data.hugging_face import Repository
 from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS
 from torchtitan_diloco.data.site.download import UNFINISHED, Downloads, Report, has_size, hashes_in
 from torchtitan_diloco.errors import Absent, UserError, writing_to
+from torchtitan_diloco.store.migrations.corpora import clear_interrupted_download
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.util.units import first_names
 
@@ -94,11 +95,8 @@ def _fill(config: RunConfig, earlier: _Origin | None, report: Report) -> None:
     is_resumed = earlier is not None and earlier.is_named_by(config.model.hf_assets_repo)
     origin = earlier if earlier and is_resumed else _ask_origin(_repository(config))
     with writing_to(folder, PATH):
-        if (folder / UNFINISHED).is_file():  # the mark of an interrupted download of release 1.0.0
-            for partial_file in folder.glob(".cache/huggingface/download/*.incomplete"):
-                partial_file.unlink()
-            (folder / UNFINISHED).unlink()
-        elif earlier is None:
+        was_interrupted = clear_interrupted_download(folder / UNFINISHED)
+        if earlier is None and not was_interrupted:
             _require_same_files(folder, origin, _wanted(config, origin.files), report)
     downloads = Downloads(_pinned(origin), folder, PATH, report)
     with downloads.locked():

@@ -1,4 +1,4 @@
-"""What earlier releases recorded about finished and unfinished corpora."""
+"""What earlier releases recorded about finished and unfinished corpora and downloads."""
 
 import json
 import os
@@ -20,6 +20,19 @@ def origin_of_1_0(corpus: Path) -> dict[str, Any] | None:
     except OSError:
         return None
     return {"format": 1, "input": name, "exclude": [], "notes_use": False}
+
+
+def clear_interrupted_download(mark: Path) -> bool:
+    """Remove what an interrupted model download of release 1.0.0 has left, and return whether there was one.
+
+    That release's ``mark`` was a file in the model's folder. Raises OSError.
+    """
+    if not mark.is_file():
+        return False
+    for partial_file in mark.parent.glob(".cache/huggingface/download/*.incomplete"):
+        partial_file.unlink()
+    mark.unlink()
+    return True
 
 
 def rename_numbered_parts(folder: Path, naming: Callable[[], tuple[str, Sequence[str]]]) -> None:
