@@ -15,8 +15,8 @@ torch="${TORCH:-2.16}" newest=0.5
 [ -x .venv-latest/bin/python ] || .venv/bin/uv venv -q --python .venv/bin/python .venv-latest
 overrides=("torchtitan==$newest.*" "torch==$torch.*")
 if [ $newest = 0.5 ]; then
-    # Three pins of 0.5.0 could not be installed (docs/reference/upgrading.md#tested-versions). It runs without attn-gym,
-    # but not with an older one.
+    # 0.5.0 pins versions of three packages that the index lacks. Once a plain pip install succeeds, drop these overrides
+    # and make 0.5 the default in constraints.txt. It runs without attn-gym, but not with an older one.
     overrides+=('torch_remat==0.2.2' 'torch_checkpointing==0.1.1' 'attn-gym; sys_platform == "none"')
     .venv/bin/uv pip uninstall -q --python .venv-latest attn-gym
 fi

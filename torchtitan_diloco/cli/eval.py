@@ -56,7 +56,7 @@ class Eval:
     config: Annotated[
         Path | None, shown("FILE", f"RUN/{RunPaths.config}, or the settings in the checkpoint")
     ] = None
-    """The TOML file that the run was started with. Only checkpoints from before 0.4.0 need one."""
+    """The TOML file that the run was started with. Only a checkpoint that lacks its settings needs one."""
     json: tyro.conf.FlagCreatePairsOff[bool] = False
     """Print the result as one JSON object."""
 

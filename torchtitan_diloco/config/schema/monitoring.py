@@ -114,16 +114,15 @@ class DebugConfig:
     enable_structured_logging: bool = True
     """TorchTitan's own trace files; new in TorchTitan 0.3."""
     structured_logs_mb: Annotated[int, AT_LEAST_0, KEPT] = 16
-    """MiB of TorchTitan's trace files that each rank keeps, deleting the oldest; 0 = all. Not in TorchTitan 0.2.2."""
+    """MiB of TorchTitan's trace files that each rank keeps, deleting the oldest; 0 = all."""
     pace_step_seconds: Annotated[float, between(0, LONGEST_S)] = 0.0
-    """Stretch every inner step to this many seconds of wall time by sleeping; 0 = off. Not in TorchTitan 0.2.2."""
+    """Stretch every inner step to this many seconds of wall time by sleeping; 0 = off."""
     emulate_bfloat16: bool = False
-    """Speed up Muon on a CPU without bfloat16 instructions, by multiplying in float32 and rounding. Not in TorchTitan
-    0.2.2."""
+    """Speed up Muon on a CPU without bfloat16 instructions, by multiplying in float32 and rounding."""
     dump_sends: bool = False
-    """Write the parameters at every send to `island-<id>/sends/`. Not in TorchTitan 0.2.2."""
+    """Write the parameters at every send to `island-<id>/sends/`."""
     inject_faults: bool = False
-    """Make a weight NaN when the file `island-<id>/inject` appears, which `chaos` creates. Not in TorchTitan 0.2.2."""
+    """Make a weight NaN when the file `island-<id>/inject` appears, which `chaos` creates."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -1,7 +1,7 @@
-"""TorchTitan v0.2.2's TOML sections, with that version's names and defaults.
+"""TorchTitan v0.2.2's TOML sections, with that version's names and defaults, and this package's additions.
 
 A section lists the keys that TorchTitan 0.3.0 can still honour (``titan/translate.py`` maps them); what it cannot
-is in ``config/parsing/titan_02.py``. Where a default differs from v0.2.2's, the docstring of the field says so and why.
+is in ``config/parsing/titan_02.py``.
 """
 
 from dataclasses import dataclass, field
@@ -49,14 +49,14 @@ class JobConfig:
 
     edition: Annotated[int, EDITION, RunWide(OF_THE_RUN)] = 2
     """Leave this out. With 1, a new run begins with the defaults that a file without this key had before release 1.0
-    (docs/guides/upgrading.md#changed-defaults). Not in TorchTitan 0.2.2."""
+    (docs/guides/upgrading.md#changed-defaults)."""
     base: Annotated[str, RunWide(ONE_MODEL)] = ""
     """TorchTitan config function to start from, for instance "llama3.llama3_8b", or "my_module:my_function" for your own. It
-    supplies the settings that the file leaves out; "" = none. Not in TorchTitan 0.2.2."""
+    supplies the settings that the file leaves out; "" = none."""
     dump_folder: Annotated[str, NOT_EMPTY] = "./outputs"
     """Folder that holds the run folders; the run's own is `<dump_folder>/<name>`."""
     name: Annotated[str, FOLDER_NAME, RunWide(OF_THE_RUN)] = ""
-    """Name of the run and of its folder; "" = the config file's name without `.toml`. Not in TorchTitan 0.2.2."""
+    """Name of the run and of its folder; "" = the config file's name without `.toml`."""
     description: Annotated[str, RunWide(OF_THE_RUN)] = "default job"
     """Free text, kept in the run folder's config.toml."""
     print_config: bool = False
@@ -65,10 +65,10 @@ class JobConfig:
     """Path below the island's folder to which TorchTitan writes its own resolved config as JSON."""
     callbacks: Annotated[list[str], FUNCTION_NAMES] = field(default_factory=list)
     """Functions, as "my_module:my_function", that receive each event of the island in a separate process
-    (docs/guides/python.md#callbacks). They can change between jobs. Not in TorchTitan 0.2.2."""
+    (docs/guides/python.md#callbacks). They can change between jobs."""
     require_hf_export: bool = True
     """`validate` and `slurm submit` refuse a new run whose settings rule out an export for `transformers`
-    (docs/reference/models.md#the-export-check). Not in TorchTitan 0.2.2."""
+    (docs/reference/models.md#the-export-check)."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -85,15 +85,15 @@ class ModelConfig:
     "installed" version. Other runs always have 0.3's. "auto" = the default."""
     hf_assets_path: Annotated[str, NOT_EMPTY] = "bundled:bpe2048"
     """Folder with tokenizer.json (and weights, for an initial load). "bundled:bpe2048" = the shipped
-    2,048-entry BPE, which fits `debugmodel`; TorchTitan 0.2.2's default pointed into its own test assets."""
+    2,048-entry BPE, which fits `debugmodel`."""
     hf_assets_repo: Annotated[str, HUB_REPOSITORY] = ""
     """The Hugging Face model from which `data prepare FILE` fills `hf_assets_path`, with the weights if the run starts
     from that folder; "" = none."""
     vocab_size: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
-    """Rows of the embedding and of the output layer; 0 = the flavor's own. Not in TorchTitan 0.2.2."""
+    """Rows of the embedding and of the output layer; 0 = the flavor's own."""
     n_layers: Annotated[int, AT_LEAST_0, Agreed(ONE_MODEL)] = 0
     """Number of layers; 0 = the flavor's. Use fewer to try a large model's run on a small machine. More than the flavor has
-    need a custom shape, which is any key from `hf_config` to `tie_embeddings`. None of these keys is in TorchTitan 0.2.2."""
+    need a custom shape, which is any key from `hf_config` to `tie_embeddings`."""
     hf_config: Annotated[str, RunWide(ONE_MODEL)] = ""
     """Hugging Face config.json of a dense causal language model, or its folder. For a Llama or Qwen3 that TorchTitan can
     build, it supplies `name` and all sizes that are not set. Any other model is built by `transformers`
@@ -127,7 +127,7 @@ class ModelConfig:
     expert_bias: Annotated[bool, Agreed(ONE_MODEL)] = True
     """Keep the routing bias that balances the load of experts. Hugging Face's Qwen3 and gpt-oss have no such bias."""
     freeze: Annotated[list[str], Agreed(ONE_MODEL)] = field(default_factory=list)
-    """Modules that are neither trained nor exchanged, such as "tok_embeddings" or "layers.0". Not in TorchTitan 0.2.2."""
+    """Modules that are neither trained nor exchanged, such as "tok_embeddings" or "layers.0"."""
     converters: list[
         Literal[
             "quantize.linear.float8",
@@ -216,7 +216,7 @@ class TrainingConfig:
 
 @dataclass(kw_only=True, slots=True)
 class LossConfig:
-    """[loss]: not a section of TorchTitan 0.2.2"""
+    """[loss]: the training loss"""
 
     z_loss: Annotated[float, BELOW_1] = 0.0
     """Weight of the penalty logsumexp(logits)^2 per token, typically 1e-4; 0 = off. Reported losses exclude it."""
@@ -450,7 +450,7 @@ class Float8LinearConfig:
     """[quantize.linear.float8]"""
 
     recipe_name: Literal["rowwise", "rowwise_with_gw_hp"] = "rowwise"
-    """Scaling recipe; TorchTitan 0.2.2's default, tensorwise, is gone in TorchTitan 0.3."""
+    """Scaling recipe."""
     filter_fqns: list[str] = field(default_factory=list)
     """Modules left as they are; the output layer is called "lm_head"."""
     emulate: bool = False
@@ -462,7 +462,7 @@ class MXLinearConfig:
     """[quantize.linear.mx]"""
 
     fqns: list[str] = field(default_factory=list)
-    """Modules converted; none = all. TorchTitan 0.2.2 listed the excluded modules instead."""
+    """Modules converted; none = all."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -472,7 +472,7 @@ class MXGroupedConfig:
     recipe_name: Literal["mxfp8_rceil"] = "mxfp8_rceil"
     """Scaling recipe."""
     pad_multiple: Annotated[int, AT_LEAST_1] = 32
-    """Rows of one expert are padded to a multiple of this. Not in TorchTitan 0.2.2."""
+    """Rows of one expert are padded to a multiple of this."""
 
 
 @dataclass(kw_only=True, slots=True)
