@@ -124,7 +124,7 @@ def test_two_sites_gain_a_source_and_neither_trains_without_it(kind, tmp_path, c
         with chdir(late.folder):
             dispatch(["status", str(late.job.path)])
         assert '"math"' in capsys.readouterr().out
-        late.run("validate", "--island.id=1")
+        late.run("validate", "--island.id=1", "--all")
         assert '"math"' in "".join(capsys.readouterr())
 
         threshold = early.merged() + ROUND

@@ -63,7 +63,7 @@ def test_output_fits_the_terminal(command):
     assert lines and [line for line in lines if len(line) > 80] == []
 
 
-def test_validate_is_short_in_a_terminal_and_whole_in_a_pipe(capsys):
+def test_validate_is_short_unless_asked_and_breaks_no_line_in_a_pipe(capsys):
     lines = in_terminal("validate a.toml --checkpoint.enable false")
     assert len(lines) < 12
     assert lines[-1] == "a.toml is valid, with 1 warning (--all lists every key)"
@@ -71,8 +71,8 @@ def test_validate_is_short_in_a_terminal_and_whole_in_a_pipe(capsys):
         assert any("optimizer.eps" in line for line in in_terminal(command))
     assert dispatch(["validate", "a.toml", "--checkpoint.enable", "false"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert (lines[0], lines[-1]) == ("a.toml: valid", "a.toml is valid, with 1 warning")
-    assert len(lines) > 200 and len(lines[-2]) > 80
+    assert lines[-1] == "a.toml is valid, with 1 warning (--all lists every key)"
+    assert len(lines) < 12 and len(lines[-2]) > 80
 
 
 def test_json_and_job_scripts_stay_whole_in_a_terminal(capsys):

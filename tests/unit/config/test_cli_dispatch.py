@@ -79,7 +79,7 @@ def test_help_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_validate_prints_every_value_with_its_origin(capsys: pytest.CaptureFixture[str]) -> None:
     file = REPO / "train_configs" / "quickstart.toml"
-    assert cli.dispatch(["validate", str(file), "--training.steps", "40"]) == 0
+    assert cli.dispatch(["validate", str(file), "--all", "--training.steps", "40"]) == 0
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     shown = {line[0]: line[2:] for line in lines if len(line) > 3 and line[1] == "="}
     assert shown["training.steps"] == ["40", "command", "line"]
@@ -125,7 +125,7 @@ def test_a_file_that_names_no_model_is_not_trained_with_the_default_one(
     for said in (["--model.flavor", "debugmodel"], ["--job.base", "llama3.llama3_debugmodel"]):
         assert cli.dispatch(["validate", str(file), *said]) == 0
         out, err = capsys.readouterr()
-        assert f"{file}: valid" in out and err == ""
+        assert f"{file} is valid" in out and err == ""
 
 
 def test_validate_refuses_a_spool_without_its_folder(

@@ -154,7 +154,7 @@ def test_an_unknown_name_lists_the_installed_plugins(install, load, setting):
 
 @pytest.mark.usefixtures("install")
 def test_validate_lists_options_after_the_keys_of_their_section(capsys):
-    assert dispatch(["validate", str(QUICKSTART), *MUON]) == 0
+    assert dispatch(["validate", str(QUICKSTART), "--all", *MUON]) == 0
     listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
     assert listed[listed.index(NS_STEPS) - 1].startswith("semi_sync.outer.")
 
