@@ -18,7 +18,10 @@ from torch import nn
 
 from harness.ports import free_port
 from tests.helpers.access import KEY
-from tests.helpers.optional_torchft import lighthouse_server
+from tests.helpers.optional_torchft import lighthouse_server, require_torchft
+
+require_torchft()
+
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig

@@ -15,9 +15,11 @@ import psutil
 import pytest
 
 from harness.real_run import HandStarted, offline, write_config
+from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.timeouts import HANG_S, until, until_ready
 from torchtitan_diloco.net.reachability import why_unreachable
 
+require_torchft()
 LighthouseClient = pytest.importorskip("torchft.coordination").LighthouseClient
 OURS = [sys.executable, "-m", "torchtitan_diloco", "lighthouse", "run.toml", "--restart"]
 

@@ -22,7 +22,8 @@ def empty_folder(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda path: path.stem)
-def test_every_recipe_is_written_with_its_settings_and_a_local_command(recipe, capsys):
+def test_every_recipe_is_written_with_its_settings_and_a_local_command(recipe, capsys, monkeypatch):
+    monkeypatch.setattr("torchtitan_diloco.workflows.init.has_torchft", lambda: True)
     assert dispatch(["init", recipe.stem]) == 0
     assert load_config(recipe.name).config == load_config(recipe).config
     assert recipe.name in shlex.split(capsys.readouterr().out.splitlines()[-1])

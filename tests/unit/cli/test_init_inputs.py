@@ -149,6 +149,9 @@ def test_pictures_inside_other_files_get_a_warning(word, is_warned, capsys):
     [(1e8, "", ["warning"]), (2e9, "", []), (2e9, "0", ["GPUs", "warning"]), (2e10, "0", ["GPUs"])],
 )
 def test_a_model_that_exceeds_this_machine_gets_a_warning(total, gpus, lines, monkeypatch, capsys):
+    monkeypatch.setattr(
+        "torchtitan_diloco.workflows.init.has_torchft", lambda: True
+    )  # a hub needs memory too
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=total))
     monkeypatch.delenv("HIP_VISIBLE_DEVICES", raising=False)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", gpus)

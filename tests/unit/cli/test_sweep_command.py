@@ -16,7 +16,7 @@ from torchtitan_diloco.cli import init, sweep
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.run.folder import RunFolder
-from torchtitan_diloco.workflows.run.sweep import inputs, trials
+from torchtitan_diloco.workflows.run.sweep import inputs, planning, trials
 
 FOLDER = Path("outputs/quickstart.sweep")
 RATES = "semi_sync.outer.lr"
@@ -100,7 +100,7 @@ def own_files(monkeypatch):
     Path("weights").mkdir()
     Path("weights/__0_0.distcp").write_bytes(b"1")
     monkeypatch.setattr(inputs, "module_of_plugin", lambda setting, name: "swept_plugin")
-    monkeypatch.setattr(sweep, "_require_valid", lambda *_: None)  # these weights cannot be loaded
+    monkeypatch.setattr(planning, "_require_valid", lambda *_: None)  # these weights cannot be loaded
     return "--seeds 1 --checkpoint.initial_load_path weights"
 
 

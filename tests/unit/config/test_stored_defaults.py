@@ -178,11 +178,13 @@ def launched(monkeypatch):
     return start
 
 
+@pytest.mark.torchft
 def test_run_keeps_them_only_for_a_run_that_it_continues(launched):
     assert launched("--training.steps", "6") == BEGUN
     assert launched("--fresh") == NEW
 
 
+@pytest.mark.torchft
 def test_run_moves_a_run_aside_that_has_other_defaults_and_no_model(launched, capsys):
     shutil.rmtree(CHECKPOINT.parent)
     assert launched("--training.steps", "6") == NEW

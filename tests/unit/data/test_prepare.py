@@ -221,7 +221,7 @@ def test_a_value_of_the_wrong_type_anywhere_in_a_manifest_is_named_with_its_fiel
     assert len(cases) > 100
     # Text that the digest does not cover may be any text; of the files, `verify` finds what is wrong.
     free = [("text_key",), ("tokenizer", "path"), ("sources", 0, "name"), ("sources", 0, "sha256")]
-    free.append(("tokenizer", "settings_sha256"))
+    free += [("tokenizer", "settings_sha256"), ("input_format",)]
     for i, record in enumerate(whole["files"]):
         free += [
             ("files", i, key)

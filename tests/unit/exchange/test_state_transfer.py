@@ -55,7 +55,7 @@ def lighthouse() -> Iterator[LighthouseConfig]:
     yield from serve(8.0, 8.0)
 
 
-@pytest.fixture(params=["hub-direct", "hub-httpcore", "gloo"])
+@pytest.fixture(params=["hub-direct", "hub-httpcore", pytest.param("gloo", marks=pytest.mark.torchft)])
 def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Download]:
     download = Download()
     clock = SimpleNamespace(monotonic=download.monotonic, time=time.time, sleep=time.sleep)

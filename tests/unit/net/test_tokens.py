@@ -8,7 +8,6 @@ from datetime import timedelta
 import httpx
 import pytest
 
-from tests.helpers import replicas
 from tests.helpers.access import KEY
 from tests.helpers.marks import believed, signed
 from tests.helpers.timeouts import HANG_S, until
@@ -131,7 +130,9 @@ def test_a_server_that_takes_over_a_gossip_peers_port_gets_no_weights():
         methods.append(request.method)
         return httpx.Response(200)
 
-    with replicas.lighthouse() as address:
+    from tests.helpers.replicas import lighthouse  # this import skips without TorchFT
+
+    with lighthouse() as address:
         config = LighthouseConfig(address=address)
         sender, peer = (
             DirectMailbox(

@@ -371,7 +371,7 @@ def test_validate_shows_what_differs_and_warns_of_absent_paths(
     (tmp_path / "run.toml").write_text(
         TWO + "[checkpoint]\nenable = true\ninitial_load_path = 'seed'\n[model]\nflavor = 'debugmodel'\n"
     )
-    assert validate(["run.toml"]) == 0
+    assert validate(["run.toml", "--all"]) == 0
     shown = capsys.readouterr().out
     assert "island 0 (leonardo): training.local_batch_size = 2 instead of 8  run.toml:16" in shown
     assert 'island 1: model.hf_assets_path = "elsewhere" instead of "bundled:bpe2048"' in shown

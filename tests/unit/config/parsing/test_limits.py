@@ -48,6 +48,7 @@ def test_non_ascii_text_under_an_ascii_locale(tmp_path: Path, key: str, code: in
             "from torchtitan_diloco.cli import main; main()",
             "validate",
             tmp_path / "a.toml",
+            "--all",
         ],
         env=os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": ""},
         capture_output=True,

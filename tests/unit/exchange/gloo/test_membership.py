@@ -60,11 +60,13 @@ def quorum(members: Membership, number: int, *peers: Peer) -> bool:
     return members._is_believed(number, frozenset(f"{p.island}:{p.incarnation}" for p in peers), list(peers))
 
 
+@pytest.mark.torchft
 def test_a_lighthouse_that_was_there_all_the_time_is_believed(members: Membership) -> None:
     assert quorum(members, 8, peer(0))
 
 
 @pytest.mark.parametrize("lost", [True, False], ids=["its absence was noticed", "it was back at once"])
+@pytest.mark.torchft
 def test_a_new_lighthouse_that_knows_only_this_island_is_not_believed_until_the_others_had_time(
     members: Membership, clock: list[float], lost: bool
 ) -> None:
@@ -76,6 +78,7 @@ def test_a_new_lighthouse_that_knows_only_this_island_is_not_believed_until_the_
     assert quorum(members, 1, peer(0))
 
 
+@pytest.mark.torchft
 def test_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(members: Membership) -> None:
     members._was_lost = True
     assert not quorum(members, 1, peer(0))
@@ -84,12 +87,14 @@ def test_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(members
     assert quorum(members, 3, peer(0))  # from now on it is one like any other
 
 
+@pytest.mark.torchft
 def test_islands_that_had_left_are_not_waited_for(members: Membership) -> None:
     members.peers = [peer(0), peer(1, phase="left"), peer(2, phase="lost")]
     members._was_lost = True
     assert quorum(members, 1, peer(0))
 
 
+@pytest.mark.torchft
 def test_an_epoch_that_an_island_has_left_does_not_come_again_with_it(members: Membership) -> None:
     both = [peer(0), peer(1)]
     first = members.next_epoch(both)
