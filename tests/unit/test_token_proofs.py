@@ -140,7 +140,7 @@ def test_every_route_refuses_a_request_without_the_token(app, credentials):
 
     responses = asyncio.run(statuses())
     assert responses
-    # The dashboard asks a browser for a password, and a hub throttles wrong tokens and islands that are too old for one.
+    # The dashboard asks a browser for a password, and a hub throttles wrong tokens.
     assert [
         route for route, response in responses.items() if response.status_code not in (401, 403, 429)
     ] == []
@@ -287,6 +287,7 @@ def lighthouse():
 
 
 @pytest.mark.parametrize("kind", get_args(marks.Kind))
+@pytest.mark.torchft
 def test_no_mark_counts_without_the_token(lighthouse, kind):
     address, client = lighthouse
     for replica in [
@@ -307,6 +308,7 @@ def test_no_mark_without_the_token_counts_or_displaces_another_after_a_restart(t
 
 
 @pytest.mark.parametrize("key", [OTHER, KEY], ids=["another", "right"])
+@pytest.mark.torchft
 def test_no_quorum_request_counts_without_the_token(lighthouse, key):
     address, client = lighthouse
     peer = membership.Peer(1, "b", "run", 1.0, "ready", 0, "", "", 0, 0)

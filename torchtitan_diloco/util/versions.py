@@ -18,6 +18,7 @@ INSTALL_03 = 'pip install "torchtitan==0.3.*"'
 INSTALL_04 = 'pip install "torchtitan==0.4.*" "torch==2.16.*"'
 INSTALL_05 = 'pip install "torchtitan==0.5.*" "torch==2.16.*"'
 CONSTRAINTS = Path(__file__).parents[1] / "assets" / "constraints.txt"
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15), (0, 5): (2, 16)}
 """By supported TorchTitan series. TorchTitan itself declares no requirement."""
@@ -65,7 +66,7 @@ INSTALL_TRANSFORMERS = f'pip install {"" if V04 else "-c constraints.txt "}".[tr
 """The constraints would replace a later TorchTitan by 0.3."""
 
 
-def pair_problem(torchtitan: str, torch: str) -> str:
+def pair_problem(torchtitan: str, torch: str, python: str = PYTHON) -> str:
     """Return one line with the remedy if these versions cannot work together, else "". Unknown versions pass."""
     if not (torchtitan and torch):
         return ""
@@ -75,15 +76,15 @@ def pair_problem(torchtitan: str, torch: str) -> str:
     if _series(torch) >= minimum:
         return ""
     keep = f", or keep this torch with `{INSTALL_03}`" if _series(torch) >= MINIMUM_TORCH[0, 3] else ""
-    wanted = _tested_pair()["torch"] if _series(torchtitan) == (0, 3) else "2.16"
+    wanted = _tested_pair(python)["torch"] if _series(torchtitan) == (0, 3) else "2.16"
     return Finding(
         f"TorchTitan {torchtitan} does not work with torch {torch}",
         f'run `pip install "torch=={wanted}.*"`{keep}',
     )
 
 
-def _tested_pair() -> dict[str, str]:
-    """Return the release series of "torch" and "torchtitan" that the constraints file gives this Python."""
+def _tested_pair(python: str) -> dict[str, str]:
+    """Return the release series of "torch" and "torchtitan" that the constraints file gives a version of Python."""
     from packaging.requirements import Requirement  # every command imports this module, and few need that
 
     lines = CONSTRAINTS.read_text(encoding="utf-8").splitlines()
@@ -91,13 +92,14 @@ def _tested_pair() -> dict[str, str]:
     return {
         each.name: str(each.specifier).strip("=.*")
         for each in constraints
-        if each.name in ("torch", "torchtitan") and (each.marker is None or each.marker.evaluate())
+        if each.name in ("torch", "torchtitan")
+        and (each.marker is None or each.marker.evaluate({"python_version": python}))
     }
 
 
-def untested_note(torchtitan: str, torch: str) -> str:
+def untested_note(torchtitan: str, torch: str, python: str = PYTHON) -> str:
     """Return a note if these versions are not the tested pair, else "". Unknown versions pass."""
-    pair = _tested_pair()
+    pair = _tested_pair(python)
     is_tested = (_series(torchtitan), _series(torch)) == (_series(pair["torchtitan"]), _series(pair["torch"]))
     if is_tested or not (torchtitan and torch):
         return ""

@@ -155,6 +155,7 @@ def test_a_request_and_its_body_are_freed_with_the_response() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.torchft
 def test_no_initial_member_is_late_over_gloo(lighthouse: LighthouseConfig, count: int) -> None:
     gateways = [Gateway(lighthouse, island, value=float(island)) for island in range(count)]
     joined: list[Any] = together(*(partial(gateway.join, count) for gateway in gateways))

@@ -306,6 +306,7 @@ def test_drain_and_cancel_end_what_waits_first(slurm: Call) -> None:
     assert slurm("cancel", "--run", "run")[0] == 0
     assert "scancel --state=PENDING 8\nscancel 7\n" in Path("calls").read_text()
     queue("7 run 0 RUNNING")
+    Path("outputs/run/island-0/logs/7.drained").unlink()  # a drained job would spare the new ones
     code, _, said = slurm("submit", "--site", "leonardo", "run.toml", "--slurm.account", "mine", "--add")
     assert code == 2 and submitted() == 0 and "is stopping" in said  # or the stop would be forgotten
     code, _, said = slurm("cancel", "--run", "run", "--island", "4")

@@ -1,10 +1,10 @@
 """Encode a conversation as transformers' ``apply_chat_template`` does, and find the assistant's tokens in it."""
 
-import os
+import operator
 import re
 from collections.abc import Sequence
 from datetime import datetime
-from itertools import compress
+from itertools import compress, takewhile
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -159,7 +159,7 @@ class ChatTemplate:
         if text.startswith(prompt):
             return len(prompt)
         # The generation prompt of a reasoning model opens a block that earlier answers lack.
-        shared = len(os.path.commonprefix([prompt, text]))  # noqa: RUF071 - these are no paths
+        shared = sum(takewhile(bool, map(operator.eq, prompt, text)))  # the length of their common prefix
         before = self._render(conversation, messages=history)
         if shared <= len(before) or not text.startswith(before):
             raise ValueError(

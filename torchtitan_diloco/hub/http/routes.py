@@ -168,8 +168,6 @@ class Service:
         headers = request.headers
         peer = peer_of(request)
         try:
-            if who is ISLANDS and handler != self._terms and self._is_from_release_without_token(request):
-                self.require_protocol(parse_natural(headers.get(ISLAND, ""), f"the header {ISLAND}"), {})
             self.access.check(who, headers.get(ISLAND), headers.get("authorization"), peer)
             if who is ISLANDS and headers.get(RUN) != as_header(self._run_id):
                 raise RequestError("other_run", f"this hub serves run {self._run_id}")
@@ -192,12 +190,6 @@ class Service:
             response = problem(str(error), "broken", 503)
         response.headers[EPOCH] = str(self.hub.run.store.epoch)
         return response
-
-    def _is_from_release_without_token(self, request: Request) -> bool:
-        """Since 1.0, an island always sends a token. An earlier one would cancel its chain of jobs if asked for it."""
-        headers = request.headers
-        lacks_token = "authorization" not in headers and peer_of(request) != SPOOL
-        return self.access.has_account_token and lacks_token and headers.get(RUN) == as_header(self._run_id)
 
     def _warn_once(self, words: str) -> None:
         """Log a warning once, since a rejected client may keep retrying."""

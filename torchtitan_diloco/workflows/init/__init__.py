@@ -19,6 +19,8 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
     """Return the draft of the file ``output``, from the ``recipe``'s text. Raises UserError."""
     if not str(output).isprintable():  # The path goes into a TOML comment.
         raise UserError(f"--output: {str(output)!r} contains an unprintable character; choose another name")
+    if name in FIRST_RECIPES and not has_torchft():
+        recipe = recipe.replace('kind = "gloo"', 'kind = "hub" # gloo needs TorchFT, which is not installed')
     draft = Draft(recipe.replace(f"train_configs/{name}.toml", shlex.quote(str(output))), output)
     if inputs.sites:
         if name != CLUSTER_RECIPE:
@@ -31,8 +33,6 @@ def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
     for option in OF_CLUSTERS:
         if getattr(inputs, option):
             raise UserError(f"--{option.replace('_', '-')}: describes a run on clusters; give --sites too")
-    if name in FIRST_RECIPES and not has_torchft():
-        draft.put("transport.kind", "hub", '"gloo" needs TorchFT, which is not installed')
     if inputs == Inputs():
         return draft
     if not inputs.text:

@@ -217,6 +217,7 @@ def test_python_for_another_processor_and_a_site_without_torchft(
 
 
 @pytest.mark.parametrize("method, outcome", [("sync", "fail"), ("diloco", "ok")])
+@pytest.mark.torchft
 def test_an_unknown_torchft_fails_only_the_method_that_uses_its_process_group(
     rows: Callable[..., dict[str, Row]],
     tmp_path: Path,

@@ -14,6 +14,7 @@ from torchtitan_diloco.workflows.check.preflight.software import software_probes
 
 TESTED = {
     "machine": "x86_64",
+    "python": "3.13",
     "missing": [],
     "torch": "2.14.1",
     "torchtitan": "0.3.0",
@@ -30,6 +31,7 @@ TESTED = {
         ("leonardo", {"cuda": "12.6"}, "ok", "2.14.1 for cuda"),
         ("snellius", {}, "ok", "2.14.1 for cuda"),
         ("snellius", {"torch": "2.16.0"}, "warn", "which is TorchTitan 0.3 with torch 2.14"),
+        ("snellius", {"torch": "2.16.0", "python": "3.15"}, "ok", "2.16.0 for cuda"),
         ("lumi", {}, "fail", "TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2"),
         ("lumi", {"hip": "7.2", "torch": "2.11.0"}, "fail", "TORCH_INDEX_URL="),
         ("snellius", {"torch": "2.11.0"}, "fail", "torch==2.14.*"),

@@ -20,7 +20,7 @@ from torchtitan_diloco.errors import Finding, causes
 from torchtitan_diloco.net.reachability import needs_lighthouse
 from torchtitan_diloco.slurm.sites.profiles import Profile
 from torchtitan_diloco.slurm.sites.requirements import install_command, torch_index
-from torchtitan_diloco.util.versions import pair_problem, torchft_interface_problem, untested_note
+from torchtitan_diloco.util.versions import PYTHON, pair_problem, torchft_interface_problem, untested_note
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row
 
 INSPECT = """
@@ -33,6 +33,7 @@ groups = there["torchft"] and pathlib.Path(there["torchft"].origin or "").parent
 source = groups.read_text("utf-8") if groups and groups.exists() else ""
 print(json.dumps({
     "machine": platform.machine(),
+    "python": ".".join(platform.python_version_tuple()[:2]),
     "missing": [name for name, found in there.items() if found is None],
     "torch": str(said.get("__version__", "")),
     "torchtitan": next((each.version for each in importlib.metadata.distributions(name="torchtitan")), ""),
@@ -142,7 +143,7 @@ def driver_runs(supported: str, built_for: str) -> bool | None:
 
 def version_rows(found: dict[str, Any], place: str, has_gpus: bool) -> list[Row]:
     """Return a row unless the versions of "torchtitan" and "torch" in ``found`` are the tested pair."""
-    versions = found.get("torchtitan", ""), found["torch"]
+    versions = found.get("torchtitan", ""), found["torch"], found.get("python", PYTHON)
     if problem := pair_problem(*versions):
         finding = Finding.of(problem)
         return [Row("versions", "here", place, "fail", finding.message, finding.remedy)]
