@@ -111,7 +111,7 @@ class Harness:
         if answer.status >= 400:
             said = json.loads(answer.body)
             kinds = ("malformed", "refused", "stranger", "gone", "other_run", "other_release", "busy")
-            assert said["error"] and said["kind"] in kinds  # "busy" answers a join without a protocol number
+            assert said["error"] and said["kind"] in kinds
             assert facts(hub) == before
         hub.tick()
         hub.handshake.snapshots.tidy()

@@ -64,11 +64,6 @@ class Access:
         """Use these tokens for all further requests."""
         self._tokens = tokens
 
-    @property
-    def has_account_token(self) -> bool:
-        """Whether the run names no tokens, so that those of the account apply."""
-        return OWNER in (self._tokens or ())
-
     def admits(self, island: int) -> bool:
         """Return whether an island has a token, or needs none."""
         return self._tokens is None or not self._tokens.keys().isdisjoint({OWNER, island_name(island)})
