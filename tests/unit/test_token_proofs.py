@@ -21,6 +21,7 @@ import torchtitan_diloco
 from harness.threaded_run import serving
 from tests.helpers.access import KEY
 from tests.helpers.marks import NAME, believed, signed, unsigned
+from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import TransportConfig
@@ -139,7 +140,7 @@ def test_every_route_refuses_a_request_without_the_token(app, credentials):
 
     responses = asyncio.run(statuses())
     assert responses
-    # The dashboard asks a browser for a password, and a hub throttles wrong tokens and islands that are too old for one.
+    # The dashboard asks a browser for a password, and a hub throttles wrong tokens.
     assert [
         route for route, response in responses.items() if response.status_code not in (401, 403, 429)
     ] == []
@@ -276,7 +277,9 @@ REPLACING = replace(AMENDING, began=9, replaces=5)
 
 @pytest.fixture
 def lighthouse():
-    coordination = pytest.importorskip("torchft.coordination")
+    require_torchft()
+    from torchft import coordination
+
     server = coordination.LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
     yield address, coordination.LighthouseClient(address, connect_timeout=timedelta(seconds=HANG_S))
@@ -284,6 +287,7 @@ def lighthouse():
 
 
 @pytest.mark.parametrize("kind", get_args(marks.Kind))
+@pytest.mark.torchft
 def test_no_mark_counts_without_the_token(lighthouse, kind):
     address, client = lighthouse
     for replica in [
@@ -304,6 +308,7 @@ def test_no_mark_without_the_token_counts_or_displaces_another_after_a_restart(t
 
 
 @pytest.mark.parametrize("key", [OTHER, KEY], ids=["another", "right"])
+@pytest.mark.torchft
 def test_no_quorum_request_counts_without_the_token(lighthouse, key):
     address, client = lighthouse
     peer = membership.Peer(1, "b", "run", 1.0, "ready", 0, "", "", 0, 0)

@@ -18,6 +18,7 @@ INSTALL_03 = 'pip install "torchtitan==0.3.*"'
 INSTALL_04 = 'pip install "torchtitan==0.4.*" "torch==2.16.*"'
 INSTALL_05 = 'pip install "torchtitan==0.5.*" "torch==2.16.*"'
 CONSTRAINTS = Path(__file__).parents[1] / "assets" / "constraints.txt"
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15), (0, 5): (2, 16)}
 """By supported TorchTitan series. TorchTitan itself declares no requirement."""
@@ -30,7 +31,7 @@ method ``sync`` uses either. The other methods need just the Lighthouse.
 """
 INSTALL_TORCHFT = (
     'install TorchFT 0.2.0: `pip uninstall torchft-nightly; pip install --force-reinstall --no-deps "torchft==0.2.0"`, '
-    "or build that version from source on aarch64 or Python 3.14"
+    "or build that version from source on aarch64, or for a Python after 3.13"
 )
 
 # Runs in its own process: a broken driver may crash it, and its context must not occupy a GPU afterwards.
@@ -65,7 +66,7 @@ INSTALL_TRANSFORMERS = f'pip install {"" if V04 else "-c constraints.txt "}".[tr
 """The constraints would replace a later TorchTitan by 0.3."""
 
 
-def pair_problem(torchtitan: str, torch: str) -> str:
+def pair_problem(torchtitan: str, torch: str, python: str = PYTHON) -> str:
     """Return one line with the remedy if these versions cannot work together, else "". Unknown versions pass."""
     if not (torchtitan and torch):
         return ""
@@ -75,21 +76,30 @@ def pair_problem(torchtitan: str, torch: str) -> str:
     if _series(torch) >= minimum:
         return ""
     keep = f", or keep this torch with `{INSTALL_03}`" if _series(torch) >= MINIMUM_TORCH[0, 3] else ""
-    wanted = _tested_pair()["torch"] if _series(torchtitan) == (0, 3) else "2.16"
+    wanted = _tested_pair(python)["torch"] if _series(torchtitan) == (0, 3) else "2.16"
     return Finding(
         f"TorchTitan {torchtitan} does not work with torch {torch}",
         f'run `pip install "torch=={wanted}.*"`{keep}',
     )
 
 
-def _tested_pair() -> dict[str, str]:
-    """Return the release series of "torch" and "torchtitan" in the constraints file."""
-    return dict(re.findall(r"^(\w+)==(\d+\.\d+)", CONSTRAINTS.read_text(encoding="utf-8"), re.MULTILINE))
+def _tested_pair(python: str) -> dict[str, str]:
+    """Return the release series of "torch" and "torchtitan" that the constraints file gives a version of Python."""
+    from packaging.requirements import Requirement  # every command imports this module, and few need that
+
+    lines = CONSTRAINTS.read_text(encoding="utf-8").splitlines()
+    constraints = [Requirement(line) for line in lines if line and not line.startswith("#")]
+    return {
+        each.name: str(each.specifier).strip("=.*")
+        for each in constraints
+        if each.name in ("torch", "torchtitan")
+        and (each.marker is None or each.marker.evaluate({"python_version": python}))
+    }
 
 
-def untested_note(torchtitan: str, torch: str) -> str:
+def untested_note(torchtitan: str, torch: str, python: str = PYTHON) -> str:
     """Return a note if these versions are not the tested pair, else "". Unknown versions pass."""
-    pair = _tested_pair()
+    pair = _tested_pair(python)
     is_tested = (_series(torchtitan), _series(torch)) == (_series(pair["torchtitan"]), _series(pair["torch"]))
     if is_tested or not (torchtitan and torch):
         return ""
@@ -108,6 +118,10 @@ def require_supported_pair() -> None:
 def needs_03(setting: str, remedy: str) -> str:
     """Return the error message for a setting that only TorchTitan 0.3 supports."""
     return Finding(f"{setting}: not supported with TorchTitan {SERIES}", f"{remedy}, or run `{INSTALL_03}`")
+
+
+def has_torchft() -> bool:
+    return importlib.util.find_spec("torchft") is not None
 
 
 def torchft_version() -> str | None:

@@ -55,7 +55,7 @@ def lighthouse() -> Iterator[LighthouseConfig]:
     yield from serve(8.0, 8.0)
 
 
-@pytest.fixture(params=["hub-direct", "hub-httpcore", "gloo"])
+@pytest.fixture(params=["hub-direct", "hub-httpcore", pytest.param("gloo", marks=pytest.mark.torchft)])
 def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Download]:
     download = Download()
     clock = SimpleNamespace(monotonic=download.monotonic, time=time.time, sleep=time.sleep)
@@ -155,6 +155,7 @@ def test_a_request_and_its_body_are_freed_with_the_response() -> None:
 
 
 @pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.torchft
 def test_no_initial_member_is_late_over_gloo(lighthouse: LighthouseConfig, count: int) -> None:
     gateways = [Gateway(lighthouse, island, value=float(island)) for island in range(count)]
     joined: list[Any] = together(*(partial(gateway.join, count) for gateway in gateways))

@@ -7,15 +7,20 @@ import shlex
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.util.versions import has_torchft
 from torchtitan_diloco.workflows.init.draft import OF_CLUSTERS, Draft, Inputs
 
 CLUSTER_RECIPE = "llama3_150m"
+FIRST_RECIPES = ("quickstart", "chat")
+"""The recipes for a first run on one machine, which must work without TorchFT too."""
 
 
 def build(name: str, recipe: str, output: Path, inputs: Inputs) -> Draft:
     """Return the draft of the file ``output``, from the ``recipe``'s text. Raises UserError."""
     if not str(output).isprintable():  # The path goes into a TOML comment.
         raise UserError(f"--output: {str(output)!r} contains an unprintable character; choose another name")
+    if name in FIRST_RECIPES and not has_torchft():
+        recipe = recipe.replace('kind = "gloo"', 'kind = "hub" # gloo needs TorchFT, which is not installed')
     draft = Draft(recipe.replace(f"train_configs/{name}.toml", shlex.quote(str(output))), output)
     if inputs.sites:
         if name != CLUSTER_RECIPE:
