@@ -458,7 +458,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if isinstance(self.method, OuterLoop) and isinstance(self.checkpointer, IslandCheckpointManager):
             loop = self.method.loop
             if loop.budget:
-                self.checkpointer.note_merged(loop.budget.merged.tokens, loop.live_config.agreed)
+                self.checkpointer.note_merged(loop.run_tokens.merged, loop.live_config.agreed)
 
     def _identify_batches(self) -> None:
         """Let the join refuse an island that begins with another's batches from the user's loader. Call on all ranks.

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 from statistics import median
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -29,6 +30,7 @@ from benchmarks.gpu_throughput.job import LOG_EVERY, SEQ_LEN, SYNC_EVERY, VARIAB
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.island import device_clock, pinned
 from torchtitan_diloco.island.step_checks import LearningCheck
+from torchtitan_diloco.titan import metrics
 
 JOB = msgspec.json.decode(os.environ[VARIABLE], type=Job)
 FOLDER = Path(JOB.folder)
@@ -42,7 +44,7 @@ class HostEvent:
         self._downloads_s.restype = ctypes.c_double
 
     def record(self) -> None:
-        self._seconds = time.perf_counter() - self._downloads_s()
+        self.seconds = time.perf_counter() - self._downloads_s()
 
     def query(self) -> bool:
         return True
@@ -51,7 +53,7 @@ class HostEvent:
         """The event was reached when it was recorded."""
 
     def elapsed_time(self, end: "HostEvent") -> float:
-        return 1000 * (end._seconds - self._seconds)
+        return 1000 * (end.seconds - self.seconds)
 
 
 def _now() -> Any:
@@ -140,6 +142,7 @@ def _install() -> None:
     _await(FOLDER / "turn")
     if is_stub():
         device_clock._timed_event = _now
+        metrics.time = SimpleNamespace(monotonic=lambda: _now().seconds)
         # A lone rank reads its random state from the device, which the stub makes up.
         torch.nn.init._no_grad_normal_ = torch.nn.init._no_grad_trunc_normal_ = lambda tensor, *_, **__: (
             tensor

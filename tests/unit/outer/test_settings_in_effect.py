@@ -7,7 +7,15 @@ import pytest
 from tests.helpers.gossip import Recorder
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.outer.budget import Budget, budgets_of
-from torchtitan_diloco.outer.history.amendments import LR, LR_SCALE, TOKENS, WEIGHTS, Amendment, adopt
+from torchtitan_diloco.outer.history.amendments import (
+    BATCH_SCALE,
+    LR,
+    LR_SCALE,
+    TOKENS,
+    WEIGHTS,
+    Amendment,
+    adopt,
+)
 from torchtitan_diloco.outer.history.in_effect import repairs, requests_of, settings_in_effect, with_pending
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
@@ -29,7 +37,7 @@ def live(tmp_path):
 def test_an_amended_setting_ignores_the_file_from_its_slot_on():
     agreed = [Amendment("1", 4, {LR: [0.7, 0.3]})]
     assert [settings_in_effect({LR: 0.9}, agreed, slot)[LR] for slot in (3, 4)] == [0.7, 0.3]
-    assert settings_in_effect({LR: 0.9}, ()) == {LR: 0.9, LR_SCALE: 1.0, WEIGHTS: {}}
+    assert settings_in_effect({LR: 0.9}, ()) == {LR: 0.9, LR_SCALE: 1.0, WEIGHTS: {}, BATCH_SCALE: 1}
 
 
 @pytest.mark.parametrize("in_file, expected", [(1000, 500), (1001, 1001), (800, 800), (400, 500)])

@@ -33,6 +33,10 @@ def test_every_stored_state_has_every_compared_key_and_no_sentence(release: str,
             ]
     assert states
     compared = {key for key in agreed_settings(RunConfig()) if not key.startswith("transport.")}
+    # These are newer than every stored state, whose runs had them unset. Islands take an absent key for an unset one.
+    unset = {"data.temperature": None, "data.max_epochs": None}
+    assert not differences(unset, {}, ())
+    compared -= unset.keys()
     for state in states:
         (tmp_path / HubPaths.state).write_bytes(state)
         terms = stored_terms(tmp_path)

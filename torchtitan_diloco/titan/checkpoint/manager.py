@@ -178,9 +178,11 @@ class IslandCheckpointManager(WarmStart):
         publisher: int | None = None,
     ) -> None:
         """Make milestones of the checkpoints; see ``IslandMilestones``. Call after ``connect``."""
+        if not self.enable:
+            return
         folder = Path(self.folder) / MILESTONES
         self._writer = writer = MilestoneWriter(folder, config.interval, config.keep, config.tokens or 0)
-        if self.enable and self._ranks.rank == 0 and self.trace is not None:
+        if self._ranks.rank == 0 and self.trace is not None:
             self._saving.milestones = IslandMilestones(
                 writer, progress, self.trace, last_step, publisher, keeps_marks=not self.has_hub
             )
