@@ -88,8 +88,11 @@ class RunTokens:
         return merged_tokens(counts, self._sizes)
 
     def state(self) -> dict[str, Any]:
-        """Describe the estimate for a checkpoint, so that a restart does not change the learning rate."""
-        return {"totals": list(self._totals), "merges": list(self._merges)}
+        """Describe the estimate for a checkpoint, so that a restart does not change the learning rate.
+
+        A milestone takes its tokens from ``merged``.
+        """
+        return {"totals": list(self._totals), "merges": list(self._merges), "merged": self.merged}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self._totals = [Work(*each) for each in state["totals"]]

@@ -105,7 +105,7 @@ class IslandMilestones:
                 self._discard_earlier_state(step, marker, description.get("outer"))
             fill = partial(_link, checkpoint, marker, description)
             outer = description.get("outer")
-            tokens, _ = description.get("own", {}).get("merged", (None, None))
+            tokens = description.get("own", {}).get("run_tokens", {}).get("merged")
             marks = range(0)
             if self._keeps_marks and outer and tokens:
                 marks = self._writer.due_marks(step, tokens, outer)

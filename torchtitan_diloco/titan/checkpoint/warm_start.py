@@ -70,8 +70,10 @@ class WarmStart(CheckpointManager):
         """Other parts of the model's identity that may differ from the initial checkpoint's."""
 
         initial_load_amendments: bool = True
-        initial_load_mixture: bool = True
         """Whether a branch inherits its run's amendments."""
+
+        initial_load_mixture: bool = True
+        """Whether those include the sources' weights."""
 
         initial_load_ignore: list[str] = field(default_factory=list)
         """Tensors or modules of the initial weights for which the model need not have a place."""

@@ -203,9 +203,7 @@ def _forward(config: RunConfig, folder: SiteFolder, suffix: str) -> tuple[list[s
     folder.route = "through a login node"
     lines, port, setup = [], str(FORWARD_PORT), []
     proxies = re.findall(r"HTTPS_PROXY=[\"']?(?:http://)?([^\s\"'/]*)", "\n".join(config.slurm.setup))
-    if (
-        proxies and not proxies[-1].rpartition(":")[2].isdecimal()
-    ):  # a proxy that the user runs in another way
+    if proxies and not proxies[-1].rpartition(":")[2].isdecimal():  # the user runs it in another way
         return [], []
     if suffix:  # the run's forwarder does not pass on connections to the branch's hub
         place = shlex.quote(f"forward{suffix}")

@@ -418,9 +418,8 @@ def _short(digests: list[str]) -> str:
 def _require_sent_stages(before: RunConfig, now: RunConfig, holds: str) -> None:
     """Raise UserError if the file's stages have been edited, and the run would keep its own."""
     wanted = as_written(written_plan(now))
-    if (
-        wanted == as_written(written_plan(before)) or now.transport.urls
-    ):  # a hub elsewhere may hold the request
+    # A hub elsewhere may hold the request.
+    if wanted == as_written(written_plan(before)) or now.transport.urls:
         return
     from torchtitan_diloco.workflows.check.stored_run import config_in_effect  # slow: imports Arrow
 
