@@ -260,10 +260,8 @@ def _entry_rows(table: type) -> Iterator[tuple[str, ...]]:
     example: Any = table(**dict.fromkeys(required(table), ""))
     for name, kind in kinds(table).items():
         default = "required" if name in required(table) else _shown(getattr(example, name))
-        if (table, name) == (
-            DataSource,
-            "weight",
-        ):  # the field's own default serves only the runs that began with it
+        # The field's own default serves only the runs that began with it.
+        if (table, name) == (DataSource, "weight"):
             default = f"{_shown(BY_TOKENS)}, unless another source has a weight"
         yield f"`{name}`", _type(kind, ranges.get(name)), default, field_docs(table)[name]
 

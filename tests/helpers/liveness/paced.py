@@ -30,6 +30,7 @@ class PacedCampaign(Campaign):
             self.add_site()
         self.merged = {}  # by fragment and lineage: the tokens of each participant
         self.counted = Counter()  # by island; a kill can end a step before the method counts it
+        self._last_position = 0  # in the schedule, after the latest step of any island
         count = DiLoCo.count
         self._offered = offered = {}  # by island and slot
         transfer, commit = protocol.first_transfer, OuterState.commit
@@ -37,6 +38,7 @@ class PacedCampaign(Campaign):
         def observe_step(method, step, tokens):
             self.counted[method.setup.island] += tokens
             count(method, step, tokens)
+            self._last_position = method.schedule_step(step)
 
         def observe_transfer(offer, island, merge):
             offered[island, offer.slot] = offer.header.tokens
@@ -103,7 +105,8 @@ class PacedCampaign(Campaign):
             if (end := (method.last_step(), site.step)) not in self._checked_ends:
                 assert method.last_step() <= site.step <= self.latest_end(site) + self.config.sync_every
                 ends.add(end)
-            assert method.schedule_step(site.step) >= 0.95 * site.steps
+            # The last steps expect the tokens of sites that may yet stop before the final slots, and so never merge them.
+            assert max(method.schedule_step(site.step), self._last_position) >= 0.95 * site.steps
             counts = method.loop.token_account.counts()
             assert (
                 counts.merged + sum(counts.lost.values()) == counts.trained == self.counted[site.island.id]

@@ -132,7 +132,7 @@ def test_weights_replace_those_of_the_stage_even_if_the_run_began_with_them():
     assert shares_read() == pytest.approx({"web": 0.5, "math": 0.5}, abs=0.05)
 
 
-def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has_used():
+def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has_used(capsys):
     text = (
         MAIN[: MAIN.index("stages")]
         + """
@@ -150,6 +150,7 @@ def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has
     used = events(Path("outputs/many/island-0"), "mixture")[-1]["weights"]
     shares = {name: weight / sum(used.values()) for name, weight in used.items()}
     with_corpora = branch("--at 512 --cooldown 1280", "many.toml")["data"]
+    assert "can pass the run's data.max_epochs of 0.14" in capsys.readouterr().out
     for corpus in ("web", "math"):
         shutil.rmtree(corpus)
     assert dispatch(["branch", "many.toml", "--at", "512", "--cooldown", "1280", "-o", "at_hub.toml"]) == 0

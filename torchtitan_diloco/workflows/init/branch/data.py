@@ -61,6 +61,10 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None) -> No
     draft.weights = weights
     read = {name: weight for name, weight in by_name.items() if weight}
     draft.remarks.append(f"It trains on {describe_weights(read)}.")
+    if view.data.max_epochs and not is_configured:
+        draft.remarks.append(
+            f"These weights stay as they are, so a source can pass the run's data.max_epochs of {view.data.max_epochs:g}."
+        )
 
 
 def _recording_island(run: RunConfig, point: BranchPoint) -> RunConfig:
