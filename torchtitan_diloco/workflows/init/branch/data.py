@@ -150,4 +150,4 @@ def _describe_repeats(draft: BranchDraft, point: BranchPoint) -> str:
         return ""
     repeated = [min(1.0, epochs.get(path, 0.0)) for path in view.data.paths]
     share = math.sumprod(weights, repeated) / sum(weights)
-    return f"They are shuffled anew, so the run has already trained on about {share:.0%} of their text."
+    return f"They get a new order, so the run has already trained on about {share:.0%} of their text."
