@@ -27,6 +27,7 @@ from collections.abc import Iterator
 from contextlib import chdir
 from pathlib import Path
 
+import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 
@@ -74,6 +75,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if sys.platform == "linux" and os.environ.get("DILOCO_TEST_FORK") != "0":
         fork_server.install()
     config.add_cleanup(fork_server.close)
+    config.pluginmanager.register(ThreadCollector())
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -107,6 +109,24 @@ def pytest_collection_finish() -> None:
     """Exempt the imported modules and the test items from garbage collection, whose pauses stop a test's threads."""
     gc.collect()
     gc.freeze()
+
+
+class ThreadCollector:
+    """Collects garbage once tests have left many threads.
+
+    The process groups of a finished trainer poll until it is collected. Hundreds of them double the time of later tests.
+    """
+
+    MARGIN = 40
+
+    def __init__(self) -> None:
+        self._limit = self.MARGIN
+
+    def pytest_runtest_logfinish(self) -> None:
+        process = psutil.Process()
+        if process.num_threads() > self._limit:
+            gc.collect()
+            self._limit = process.num_threads() + self.MARGIN
 
 
 def pytest_unconfigure() -> None:
