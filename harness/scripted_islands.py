@@ -28,8 +28,9 @@ class ScriptedIsland:
     def __init__(self, island: int, spec: RunSpec, url: str, credentials: Path) -> None:
         """``credentials`` is the island's folder from `hub init`."""
         self._island, self._spec = island, spec
-        files = {"ca_file": str(credentials / "ca.pem"), "token_file": str(credentials / "island.token")}
-        config = TransportConfig(kind="hub", urls=[url], **files)
+        (ca_file,) = credentials.glob("*.pem")
+        (token_file,) = credentials.glob("*.token")
+        config = TransportConfig(kind="hub", urls=[url], ca_file=str(ca_file), token_file=str(token_file))
         self._link = HubLink(config, spec.run_id, Member(island, "a"), STREAMS, TokenBucket(0))
         self._state, self._step = spec.blank(), 0
         values = torch.randn(max(spec.sizes), generator=torch.Generator().manual_seed(island))

@@ -104,7 +104,7 @@ def test_two_sites_gain_a_source_and_neither_trains_without_it(kind, tmp_path, c
             stack.callback(hub.kill)
             hub.start()
             settings += f'method = "decoupled"\n[transport]\nkind = "hub"\nurls = ["{hub.url}"]\n'
-            settings += f'token_file = "{folder}/sites/island-ID/island.token"\n'
+            settings += f'token_file = "{folder}/sites/island-ID/island-{RUN}.token"\n'
         early, late = (
             Site(tmp_path, island, settings.replace("island-ID", f"island-{island}"), stack)
             for island in (0, 1)

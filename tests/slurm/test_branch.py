@@ -26,7 +26,7 @@ milestones.tokens = "20K"
 validation.enable = false
 semi_sync.sync_every = 4
 island.found_after_s = 5
-debug.pace_step_seconds = 0.2
+debug.pace_step_seconds = 0.4 # the run outlasts the set-up, the queue and the start of its cooldown
 slurm = { time = "1:00:00", ranks = 1 }
 islands = [{ id = 0, site = "trial" }, { id = 1, site = "trial" }]
 data.sources = [
@@ -104,6 +104,18 @@ def test_a_cooldown_finishes_beside_its_run_with_the_mixture_that_validate_print
         start("anneal", "-anneal")
         for login in logins:
             login.cluster.until(lambda login=login: not login.cluster.jobs(), 2 * HANG_S)
+
+        for island, login in enumerate(logins):
+            main, anneal = (
+                [event["t"] for event in login.run(name).events(island, "inner")]
+                for name in ("main", "anneal")
+            )
+            beside = sum(anneal[0] < time < anneal[-1] for time in main)
+            print(
+                f"island {island}: the run made {beside} steps during the cooldown's {len(anneal)}, and ended "
+                f"{main[-1] - anneal[-1]:.0f} s after it"
+            )
+            assert beside > len(anneal) / 2
 
         for name in ("main", "anneal"):
             runs = [login.run(name) for login in logins]

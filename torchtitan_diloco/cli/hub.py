@@ -33,7 +33,7 @@ from torchtitan_diloco.store.folder import island_name
 from torchtitan_diloco.util.files import with_ending
 from torchtitan_diloco.util.network import is_loopback, lacks_privilege, port_of, privileged_port_remedy
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.init.site_folder import COMMANDS, path_argument, site_folder
+from torchtitan_diloco.workflows.init.site_folder import command_files, path_argument, site_folder
 
 MAX_ISLANDS = 1024
 DAYS = 365
@@ -219,8 +219,8 @@ def init_from_file(file: Path, hosts: Sequence[str] = (), days: int = DAYS) -> N
     variables = folder.path / host_scripts.variables_name(config.job.name)
     private = host_scripts.private_variables(uses_rclone(config.hub))
     dropped = [name for name in host_scripts.stored_variables(variables) if name not in os.environ]
-    log = with_ending(host_scripts.LOG_FILE, folder.suffix)
-    script = with_ending(BACKUP, folder.suffix)
+    log = with_ending(host_scripts.LOG_FILE, folder.host_suffix)
+    script = with_ending(BACKUP, folder.host_suffix)
     files = {
         service: host_scripts.unit_text(config.job.name, file, written, folder.path, log),
         variables.name: host_scripts.variables_text(private),
@@ -328,11 +328,11 @@ def _write(
     credentials = {"token_file": folder.site_token}
     if folder.has_authority:
         credentials["ca_file"] = folder.site_ca
-    sites = {island: site_folder(run, island, credentials, folder.suffix) for island in islands}
+    sites = {island: site_folder(run, island, credentials, folder.site_suffix) for island in islands}
     if hub := folder.update({island: site.files for island, site in sites.items()}, files, hosts, days):
         _show_certificate(hub)
     copied = " ".join(["FOLDER/*", *map(path_argument, _origin_here(run))])
-    commands = shlex.quote(with_ending(COMMANDS, folder.suffix))
+    commands = shlex.quote(command_files(run.config, folder.site_suffix)[0])
     print(
         f"Copy each folder's files to its site (`scp -rp {copied} SITE:RUN/`), and run `bash {commands}` there:\n"
     )

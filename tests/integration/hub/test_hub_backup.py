@@ -79,7 +79,7 @@ def test_a_hub_is_restored_as_the_docs_say_and_then_rolls_back(tmp_path, monkeyp
         return log
 
     def join(incarnation, state=None):
-        files = {"token_file": str(site / "island.token"), "ca_file": str(site / "ca.pem")}
+        files = {"token_file": str(site / f"island-{RUN}.token"), "ca_file": str(site / f"ca-{RUN}.pem")}
         transport = TransportConfig(kind="hub", urls=[url], **files)
         island = HubIsland(0, [url], islands=1, incarnation=incarnation, transport_config=transport)
         island.state = state or island.state

@@ -64,7 +64,7 @@ def serving(kind="hub"):
 
 def is_accepted(server, island, token):
     """Connect as strictly as Python 3.13 does, with what the site of island 0 has."""
-    context = ssl.create_default_context(cafile="hub/sites/island-0/ca.pem")
+    context = ssl.create_default_context(cafile="hub/sites/island-0/ca-run.pem")
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     headers = {"authorization": f"Bearer {token}", RUN: "run", ISLAND: str(island), INCARNATION: "a"}
     path = "/parts/absent" if isinstance(server, WorkerServer) else "/log/absent"
@@ -74,7 +74,7 @@ def is_accepted(server, island, token):
 
 
 def token_of(island):
-    return read_token(f"hub/sites/island-{island}/island.token")
+    return read_token(f"hub/sites/island-{island}/island-run.token")
 
 
 def served_certificate(server):
@@ -105,7 +105,7 @@ def test_a_running_server_follows_added_and_revoked_tokens(kind):
         assert hub("add hub 7") == hub("revoke hub 1") == 0
         until(lambda: not is_accepted(server, 1, revoked))
         assert is_accepted(server, 7, token_of(7)) and is_accepted(server, 0, token_of(0))
-    assert not Path("hub/sites/island-1/island.token").exists()
+    assert not Path("hub/sites/island-1/island-run.token").exists()
 
 
 def test_evict_needs_the_operators_token_and_a_member(capsys):
@@ -200,7 +200,7 @@ def test_an_authority_made_with_openssl_can_renew():
         openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=hub -keyout hub.key -out hub.csr
         openssl x509 -req -in hub.csr -CA ca.pem -CAkey ca.key -days 1 \
             -extfile <(echo subjectAltName=IP:127.0.0.1) -out hub.pem
-        cp ca.pem sites/island-0/
+        cp ca.pem sites/island-0/ca-run.pem
     """
     subprocess.run(["bash", "-ec", script], cwd="hub", check=True, capture_output=True)
     assert hub("renew hub") == 0

@@ -62,7 +62,7 @@ def contents():
     return {str(path): path.read_bytes() for path in Path().rglob("*") if path.is_file()}
 
 
-def typed(island, **environment):
+def typed(island, file="commands.txt", **environment):
     """Run a site's commands in bash, and return the arguments of each call of the package, by command."""
     stubs = Path("stubs").absolute()
     stubs.mkdir(exist_ok=True)
@@ -72,7 +72,7 @@ def typed(island, **environment):
     )
     (stubs / "torchtitan-diloco").chmod(0o700)
     environment = {**os.environ, "PATH": f"{stubs}:{os.environ['PATH']}", **environment}
-    done = subprocess.run(["bash", "commands.txt"], cwd=f"sites/island-{island}", env=environment)
+    done = subprocess.run(["bash", file], cwd=f"sites/island-{island}", env=environment)
     assert done.returncode == int(environment.get("CODE", 0))
     calls = {path.stem: path.read_text().split("\0")[:-1] for path in stubs.glob("*.call")}
     shutil.rmtree(stubs)
@@ -117,14 +117,14 @@ def test_the_commands_of_each_site_make_a_job_script(capsys):
         *("https://hub.example.org:29520", "https://[2001:db8::1]:443"),
         *("https://hub.example.org:29521", "https://[2001:db8::1]:29521"),
     ]
-    assert calls[2]["mirror"][-2:] == ["rclone:store:spools/two", "spool"]
+    assert calls[2]["mirror"][-2:] == ["rclone:store:spools/two", "spool-run"]
     scripts = []
     for island, each in enumerate(calls):
         with chdir(f"sites/island-{island}"):
             capsys.readouterr()
             assert dispatch([*each["slurm"], "--dry-run"]) == 0
             scripts.append(capsys.readouterr().out)
-    assert "module load 'a b' $X\nexport HTTPS_PROXY=$(cat forward.address)\n" in scripts[1]
+    assert "module load 'a b' $X\nexport HTTPS_PROXY=$(cat forward-run/forward.address)\n" in scripts[1]
     assert not any("--if-missing" in each["slurm"] for each in calls)  # edits must reach the queued jobs
 
 
@@ -230,9 +230,64 @@ def test_a_second_init_updates_the_sites_and_keeps_credentials_and_revocations(c
         *("run.toml", "hub.pem", "tokens.toml", "sites/island-0/run.toml", "sites/island-2/run.toml")
     }
     assert Identity.parse(after["hub.pem"], after["hub.key"]).hosts == ["hub.example.org", "new.org"]
-    assert "sites/island-3/island.token" in after and "sites/island-1/island.token" not in after
+    assert "sites/island-3/island-run.token" in after and "sites/island-1/island-run.token" not in after
     assert (hub("add run.toml 1"), hub("add run.toml 1"), hub("add run.toml 4")) == (0, 2, 2)
-    assert Path("sites/island-1/island.token").read_text().strip() in Path("tokens.toml").read_text()
+    assert Path("sites/island-1/island-run.token").read_text().strip() in Path("tokens.toml").read_text()
+
+
+def set_up_for_site(name, site):
+    """Run `hub init` in the folder of a run's hub, and copy the files of each island to its folder below ``site``."""
+    with chdir(name):
+        assert hub(f"init {name}.toml") == 0
+    for island in range(3):
+        shutil.copytree(f"{name}/sites/island-{island}", f"{site}/island-{island}", dirs_exist_ok=True)
+
+
+def new_hub_folder(name):
+    Path(name).mkdir()
+    # The large recipes name the credentials like this.
+    names = 'kind = "hub"\ntoken_file = "island.token"\nca_file = "ca.pem"'
+    Path(name, f"{name}.toml").write_text(RUN.replace('kind = "hub"', names).replace('"own"', '"snellius"'))
+
+
+@pytest.mark.parametrize("is_released", [False, True], ids=["new", "of 1.0.0"])
+def test_two_runs_share_a_sites_folder(is_released):
+    new_hub_folder("first")
+    new_hub_folder("second")
+    if is_released:
+        set_up_for_site("first", "discarded")
+        for file in [*Path("first/sites").glob("*/*-first.*")]:
+            file.rename(file.with_name(file.name.replace("-first", "")))
+    set_up_for_site("first", "sites")
+    with chdir("sites"):
+        before = contents()
+        set_up = {name for name in before if "commands.txt" not in name}
+    set_up_for_site("second", "sites")
+    with chdir("sites"):
+        assert all(Path(name).read_bytes() == before[name] for name in set_up)
+    assert Path("sites/island-0/island.token").exists() == is_released
+    places = []
+    for name in ("first", "second"):
+        transport = load_config(f"sites/island-1/{name}.toml").config.transport
+        token = Path("sites/island-1", transport.token_file).read_text().strip()
+        assert token == tomllib.loads(Path(name, "tokens.toml").read_text())["island-1"]
+        assert Path("sites/island-1", transport.ca_file).read_text() == Path(name, "ca.pem").read_text()
+        calls = [typed(island, f"commands-{name}.txt") for island in range(3)]
+        assert all(f"{name}.toml" in each["slurm"] for each in calls)
+        places += [transport.dir, load_config(f"sites/island-1/{name}.toml", ["--island.id=1"]).config.slurm.setup[-1]]
+    assert len(set(places)) == 4 and "second.toml" in typed(0)["slurm"]
+
+
+def test_a_renamed_run_keeps_the_names_of_its_credentials():
+    Path("run.toml").write_text(f'job.name = "our $run"\n{RUN}')
+    assert hub("init run.toml") == 0
+    Path("run.toml").write_text(RUN)
+    assert [hub(f"revoke run.toml {island}") for island in range(3)] == [0, 0, 0]
+    assert not list(Path("sites").glob("*/*.token")) and hub("add run.toml 0") == 0
+    with chdir("sites/island-0"):
+        transport = load_config("run.toml").config.transport
+        require_files(transport)
+    assert (transport.token_file, transport.ca_file) == ("island-our__run.token", "ca-our__run.pem")
 
 
 def test_the_files_go_where_the_runs_file_names_them():
@@ -254,7 +309,7 @@ def test_a_public_certificate_is_kept():
     assert hub("init run.toml") == 2
     shutil.copy("other/ca.pem", ".")  # an institution's CA, without its key
     assert (hub("init run.toml --host more.example.org"), hub("init run.toml")) == (2, 0)
-    assert Path("sites/island-0/ca.pem").read_bytes() == Path("ca.pem").read_bytes()
+    assert Path("sites/island-0/ca-run.pem").read_bytes() == Path("ca.pem").read_bytes()
 
 
 def test_a_hub_of_hub_toml_keeps_its_credentials_and_its_state(capsys):

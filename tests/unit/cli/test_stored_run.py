@@ -235,7 +235,7 @@ def test_an_added_table_is_a_later_site(command, words):
         command(words)
     with chdir("../hub/sites/island-2"):
         assert load_config("run.toml").config.semi_sync.num_islands == 2
-        shutil.copy("../island-0/island.token", ".")  # the running hub has the tokens of the original folder
+        shutil.copy("../island-0/island-run.token", ".")  # the running hub has the tokens of the original folder
         Path("corpus").mkdir()
         assert "hub" not in command(SUBMIT)
 
@@ -250,7 +250,7 @@ def test_a_table_that_is_added_at_a_site_names_the_missing_key(command):
 
 
 def test_a_hub_that_is_silent_or_refuses_the_token_stops_no_site(command, monkeypatch):
-    Path("island.token").write_text("0" * 32)
+    Path("island-run.token").write_text("0" * 32)
     assert "refuses island 0: the hub does not know this token" in command(SUBMIT)
     monkeypatch.setattr(hub_commands, "TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -5,6 +5,7 @@ Every file is private to its owner and replaced atomically, so that a running hu
 
 import fcntl
 import os
+import re
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -19,7 +20,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority, require_hosts
 from torchtitan_diloco.net.tokens import OPERATOR, READER, read_token_table
 from torchtitan_diloco.store.folder import island_name
-from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.files import with_ending, write_whole
 from torchtitan_diloco.util.network import url_of
 
 CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
@@ -34,10 +35,19 @@ class HubFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._table, self._cert, self._key = TOKENS, CERT, KEY  # absolute, or relative to the folder
-        self.site_token, self.site_ca = SITE_TOKEN, CA_CERT
 
     def site(self, island: int) -> Path:
         return self.path / SITES / island_name(island)
+
+    def site_ending(self, run: str) -> str:
+        """Return the ending of the sites' credentials, with which they fit beside another run's in one folder.
+
+        Sites keep the names with which they were set up. Those of releases up to 1.0.0 have no ending.
+        """
+        for name in (SITE_TOKEN, CA_CERT):  # all tokens may be revoked
+            if files := list((self.path / SITES).glob(f"{island_name('*')}/{with_ending(name, '*')}")):
+                return min(file.stem.removeprefix(Path(name).stem) for file in files)
+        return run_ending(run)
 
     def create(
         self, run: str, hosts: Sequence[str], port: int, islands: int, days: int, milestone_interval: int = 0
@@ -100,7 +110,7 @@ class HubFolder:
 
     def revoke(self, island: int) -> None:
         with self._editing():
-            self._settings()
+            run, _ = self._settings()
             tokens = self._tokens()
             if tokens.pop(island_name(island), None) is None:
                 raise UserError(
@@ -108,7 +118,7 @@ class HubFolder:
                 )
             # A hub does not accept an empty table.
             self._write({self._table: tomli_w.dumps(tokens or {OPERATOR: new_token()})})
-            (self.site(island) / self.site_token).unlink(missing_ok=True)
+            (self.site(island) / with_ending(SITE_TOKEN, self.site_ending(run))).unlink(missing_ok=True)
 
     def renew(self, days: int, more_hosts: Sequence[str] = ()) -> Identity:
         """Replace the hub's certificate. It keeps its key and its authority, so the sites need nothing new."""
@@ -147,19 +157,20 @@ class HubFolder:
         self, island: int, token: str, run: str, hosts: Sequence[str], port: int, authority: bytes | None
     ) -> None:
         """Without an ``authority``, the hub has a public certificate."""
+        token_file, ca_file = (with_ending(name, self.site_ending(run)) for name in (SITE_TOKEN, CA_CERT))
         transport = {
             "kind": "hub",
             "urls": [url_of(host, port, "https") for host in hosts],
-            "token_file": SITE_TOKEN,
+            "token_file": token_file,
         }
         settings = {
             "job": {"name": run},
-            "transport": transport | ({"ca_file": CA_CERT} if authority else {}),
+            "transport": transport | ({"ca_file": ca_file} if authority else {}),
         }
         text = f"# Add these settings to the run's TOML file, and start this site as island {island}.\n"
         text += tomli_w.dumps(settings)
-        files: dict[str, str | bytes] = {SITE_TOKEN: f"{token}\n", SITE_SETTINGS: text}
-        self._write(files | ({CA_CERT: authority} if authority else {}), self.site(island))
+        files: dict[str, str | bytes] = {token_file: f"{token}\n", SITE_SETTINGS: text}
+        self._write(files | ({ca_file: authority} if authority else {}), self.site(island))
 
     def _write(self, files: Mapping[str, str | bytes], folder: Path | None = None) -> None:
         for name, data in files.items():
@@ -220,6 +231,11 @@ class HubFolder:
             ) from None
         finally:
             os.umask(mask)
+
+
+def run_ending(run: str) -> str:
+    """Turn a ``job.name`` into an ending for file names, which neither a shell nor a path's expansion changes."""
+    return "-" + re.sub(r"[^\w.+-]", "_", run)
 
 
 def new_token() -> str:

@@ -26,6 +26,7 @@ from torchtitan_diloco.hub.setup.folder import (
     TOKENS,
     HubFolder,
     new_token,
+    run_ending,
 )
 from torchtitan_diloco.net.reachability import needs_hub
 from torchtitan_diloco.net.tokens import OPERATOR, READER
@@ -37,11 +38,11 @@ from torchtitan_diloco.util.files import with_ending
 class RunHubFolder(HubFolder):
     """The folder that holds ``hub.tokens``. The constructor and all methods raise UserError.
 
-    A branch shares the sites' folders with the run that it comes from, so its files there have its name in theirs.
-
     Attributes:
         is_guest: Whether the run is a branch in the folder of another run, whose credentials it then uses.
-        suffix: The ending of the names that the other run has too, such as that of the sites' commands.
+        site_token, site_ca: The names of the credentials at the sites.
+        site_suffix: The ending of the run's other files there.
+        host_suffix: The ending of its files in this folder.
     """
 
     def __init__(self, run: Resolved) -> None:
@@ -51,20 +52,16 @@ class RunHubFolder(HubFolder):
         super().__init__(Path(hub.tokens).parent)
         self._table = Path(hub.tokens).name
         self._cert, self._key = (str(Path(file).absolute()) for file in (hub.cert, hub.key or hub.cert))
-        own = f"-{run.config.job.name}" if is_branch(run.config) else ""
-        self.is_guest = bool(own) and self._other_run() is not None
-        # Sites keep the names with which they were set up.
-        tokens = (self.path / SITES).glob(f"{island_name('*')}/{with_ending(SITE_TOKEN, '*')}")
-        ending = min((file.stem.removeprefix(Path(SITE_TOKEN).stem) for file in tokens), default=own)
+        self.is_guest = is_branch(run.config) and self._other_run() is not None
+        ending = self.site_ending(run.config.job.name)
         self.site_token = with_ending(SITE_TOKEN, ending)
         self.site_ca = with_ending(CA_CERT, ending)
-        self.suffix = own if self.is_guest else ending
+        self.host_suffix = run_ending(run.config.job.name) if self.is_guest else ""
+        self.site_suffix = self.host_suffix or ending
 
     def files_for(self, island: int) -> Path:
         """Return the folder whose files are copied to an island's site."""
-        if not self.is_guest:
-            return self.site(island)
-        return self.path / f"{SITES}{self.suffix}" / island_name(island)
+        return self.path / f"{SITES}{self.host_suffix}" / island_name(island)
 
     @property
     def has_authority(self) -> bool:

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 import tomli
 import tomli_w
 
+from torchtitan_diloco.config.branches import is_branch
 from torchtitan_diloco.config.parsing.expansion import double_quoted
 from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.resolved import Resolved
@@ -18,7 +19,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.config.validation.timeouts import HUB_ONLY, OFFLINE_S
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
+from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN, run_ending
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.slurm.sites.profiles import Profile, folders, load_site
 from torchtitan_diloco.slurm.sites.requirements import broken_transport, kind_at, mirror_of, sites_of
@@ -63,7 +64,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str], suffix:
 
     Args:
         credentials: Key of [transport] -> the name of that file in the folder.
-        suffix: Sets the commands, the spool and the forwarder of a branch apart from those of its run.
+        suffix: Sets the spool and the forwarder apart from those of other runs in the site's folder.
 
     Raises:
         UserError: The island could not reach the hub from its site.
@@ -92,7 +93,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str], suffix:
     folder, lines = SiteFolder("direct"), []
     setup: list[str] = []
     for key, name in credentials.items():
-        # The file of a branch may still have the usual names, under which the site keeps its run's credentials.
+        # The run's file may have the names without an ending, under which the site may keep another run's credentials.
         if not (path := getattr(transport, key)) or (path != name and path in (SITE_TOKEN, CA_CERT)):
             written[key] = name
         elif path != name:
@@ -116,12 +117,24 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str], suffix:
         0, "# Repeat them at any time to start what is missing, and to give queued jobs an edited file."
     )
     folder.route = f"{site}, {folder.route}" if site else folder.route
+    commands = "".join(f"{line}\n" for line in (_comment(title), *lines))
     folder.files = {
         name: _finished(run, island, written, setup),
-        with_ending(COMMANDS, suffix): "".join(f"{line}\n" for line in (_comment(title), *lines)),
+        **dict.fromkeys(command_files(run.config, suffix), commands),
         **dict(_own_profiles(run, site)),
     }
     return folder
+
+
+def command_files(config: RunConfig, suffix: str) -> list[str]:
+    """Name the files with a site's commands, the usual one first. No other run's files replace the last one."""
+    own = with_ending(COMMANDS, run_ending(config.job.name))
+    return [own] if _is_beside_run(config, suffix) else [COMMANDS, own]
+
+
+def _is_beside_run(config: RunConfig, suffix: str) -> bool:
+    """Return whether a branch leaves the usual commands and the usual port of the forwarder to its run."""
+    return bool(suffix) and is_branch(config)
 
 
 def _data_and_chain(config: RunConfig, selection: str, chain: str) -> list[str]:
@@ -205,20 +218,20 @@ def _forward(config: RunConfig, folder: SiteFolder, suffix: str) -> tuple[list[s
     proxies = re.findall(r"HTTPS_PROXY=[\"']?(?:http://)?([^\s\"'/]*)", "\n".join(config.slurm.setup))
     if proxies and not proxies[-1].rpartition(":")[2].isdecimal():  # the user runs it in another way
         return [], []
-    if suffix:  # the run's forwarder does not pass on connections to the branch's hub
-        place = shlex.quote(f"forward{suffix}")
-        start = (
-            f"{PROGRAM} forward --detach --port {max(places[0][1], FORWARD_PORT + 1)} {shlex.quote(targets)}"
-        )
-        setup.append(f"export HTTPS_PROXY=$(cat {place}/{ADDRESS_FILE})")
-        return [REBOOT, f"(mkdir -p {place} && cd {place} && {start}) &&"], setup
+    if _is_beside_run(config, suffix):  # the run's forwarder does not pass on connections to the branch's hub
+        port = str(max(places[0][1], FORWARD_PORT + 1))
+        proxies = []
+    place = f"forward{suffix}" if suffix else ""
     if proxies:
         host, _, port = proxies[-1].rpartition(":")
         lines.append(_comment(f"Jobs look for the forwarder on {host} (slurm.setup), so start it there."))
     else:
         # Each job reads the file, so that queued jobs follow a forwarder that has moved to another login node.
-        setup.append(f"export HTTPS_PROXY=$(cat {ADDRESS_FILE})")
-    return [*lines, REBOOT, f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)} &&"], setup
+        setup.append(f"export HTTPS_PROXY=$(cat {os.path.join(place, ADDRESS_FILE)})")
+    start = f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)}"
+    if place:
+        start = f"(mkdir -p {place} && cd {place} && {start})"
+    return [*lines, REBOOT, f"{start} &&"], setup
 
 
 def _effective_setup(document: dict[str, Any], island: int) -> list[str]:
