@@ -49,7 +49,8 @@ def test_a_run_gains_an_island_loses_the_first_and_ends_at_its_budget(kind, tmp_
             if kind == "spool":
                 routes[NEW] = f"--transport.kind=spool --transport.dir={tmp_path / 'spools' / 'new'}"
             own = {
-                i: f"{routes[i]} --transport.token_file={folder}/sites/island-{i}/island-{RUN}.token" for i in own
+                i: f"{routes[i]} --transport.token_file={folder}/sites/island-{i}/island-{RUN}.token"
+                for i in own
             }
 
         def start(island, ranks=1):

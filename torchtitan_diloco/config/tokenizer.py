@@ -118,7 +118,7 @@ def auto_ending(source: DataSource, tokenizer: str | Path, seq_len: int) -> str:
     bos = "tokenizer" if source.bos == "auto" else source.bos  # both prepare the same corpus
     options = [Path(source.prepare_from).name, source.text_key, source.format or "auto", bos]
     options += sorted(set(source.exclude or ()))
-    record = json.dumps([tokenizer_sha256(resolve(tokenizer)), source.seq_len or seq_len, *options])
+    record = json.dumps([tokenizer_sha256(resolve(tokenizer)), source.row_length(seq_len), *options])
     return f".auto-{hashlib.sha256(record.encode()).hexdigest()[:8]}"
 
 

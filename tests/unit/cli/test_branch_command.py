@@ -259,7 +259,10 @@ def test_a_branch_in_the_hubs_folder_uses_the_credentials_and_replaces_no_file_o
     for island in range(3):
         files = Path(f"sites-anneal/island-{island}")
         assert {path.name for path in files.iterdir()} == {"anneal.toml", "commands-anneal.txt"}
-        assert tomllib.loads((files / "anneal.toml").read_text())["transport"]["token_file"] == "island-main.token"
+        assert (
+            tomllib.loads((files / "anneal.toml").read_text())["transport"]["token_file"]
+            == "island-main.token"
+        )
     assert "cd forward-anneal && " in Path("sites-anneal/island-1/commands-anneal.txt").read_text()
     assert "spools/two-anneal spool-anneal" in Path("sites-anneal/island-2/commands-anneal.txt").read_text()
 

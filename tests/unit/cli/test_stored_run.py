@@ -235,7 +235,9 @@ def test_an_added_table_is_a_later_site(command, words):
         command(words)
     with chdir("../hub/sites/island-2"):
         assert load_config("run.toml").config.semi_sync.num_islands == 2
-        shutil.copy("../island-0/island-run.token", ".")  # the running hub has the tokens of the original folder
+        shutil.copy(
+            "../island-0/island-run.token", "."
+        )  # the running hub has the tokens of the original folder
         Path("corpus").mkdir()
         assert "hub" not in command(SUBMIT)
 

@@ -110,6 +110,10 @@ class DataSource:
         """Whether the table describes a divided corpus. The settings of a whole run have no island's share."""
         return self.divided or bool(self.share)
 
+    def row_length(self, training_seq_len: int) -> int:
+        """Return the sequence length that the corpus is prepared for."""
+        return self.seq_len or training_seq_len
+
 
 @dataclass(kw_only=True, slots=True)
 class DataConfig:

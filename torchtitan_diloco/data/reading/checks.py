@@ -26,7 +26,10 @@ _TEXT_SUFFIXES = frozenset({".txt", ".jsonl", ".parquet"})
 def corpus_problems(config: RunConfig) -> Iterator[str]:
     """Yield a message for each corpus that is damaged, or was made for another sequence length or tokenizer."""
     tokenizer = config.model.hf_assets_path
-    lengths = {f"data.sources[{i}].path": source.seq_len for i, source in enumerate(config.data.sources)}
+    lengths = {
+        f"data.sources[{i}].path": source.row_length(config.training.seq_len)
+        for i, source in enumerate(config.data.sources)
+    }
     for setting, path in _token_sources(config):
         try:
             _check_token_files(config, path, setting)
@@ -37,7 +40,7 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
             continue
         from torchtitan_diloco.data.preparing.sources import check_fits, check_seq_len
 
-        seq_len = lengths.get(setting) or config.training.seq_len
+        seq_len = lengths.get(setting, config.training.seq_len)
         try:
             manifest = load_manifest(path, setting=setting)
             if os.access(assets.resolve(tokenizer) / "tokenizer.json", os.R_OK):

@@ -100,7 +100,7 @@ class Builder:
             self._prepare_whole(source)
         self._require_corpus(source.path)
         manifest = load_manifest(source.path)
-        check_fits(manifest, source.path, self.tokenizer, source.seq_len or self.seq_len)
+        check_fits(manifest, source.path, self.tokenizer, source.row_length(self.seq_len))
         if source.prepare_from and not HubFiles.parse(source.prepare_from):  # `fetch` compares a download
             check_same_source(manifest, source.path, source.prepare_from, indexing.local_choice(source))
             check_options(manifest, source, self.tokenizer)
@@ -233,7 +233,7 @@ class Builder:
             prepare(
                 inputs,
                 self.tokenizer,
-                source.seq_len or self.seq_len,
+                source.row_length(self.seq_len),
                 output,
                 text_key=source.text_key,
                 input_format=form,
@@ -265,7 +265,7 @@ class Builder:
         common = typical_part(source.path)
         if source.prepare_from and is_compared_here and os.path.exists(Path(common, FILE_NAME)):
             manifest = load_manifest(common)
-            check_fits(manifest, source.path, self.tokenizer, source.seq_len or self.seq_len)
+            check_fits(manifest, source.path, self.tokenizer, source.row_length(self.seq_len))
             check_options(manifest, source, self.tokenizer)
 
 

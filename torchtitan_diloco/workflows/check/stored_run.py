@@ -459,7 +459,7 @@ def _corpora(config: RunConfig) -> Identities:
         with suppress(UserError, OSError):  # other checks report a missing or damaged corpus
             if not (source.has_parts or is_token_source(source.path)):
                 manifest = load_manifest(source.path)
-                rows = config.training.seq_len // (source.seq_len or config.training.seq_len)
+                rows = config.training.seq_len // source.row_length(config.training.seq_len)
                 digest = joined_digest(manifest.digest, rows)
                 found[source.path] = {"digest": digest, "sequences": manifest.counts.sequences // rows}
             elif (source.has_parts or not source.prepare_from) and is_verified(source.path):

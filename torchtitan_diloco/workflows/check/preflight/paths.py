@@ -113,7 +113,7 @@ def _corpus(config: RunConfig, number: int) -> Probe:
             tokens = sum(file.tokens for file in files)
             return [probe.row("ok", f"{tokens} tokens in {len(files)} file(s), none truncated")]
         manifest = verify_sizes(path, setting=setting)
-        check_fits(manifest, path, config.model.hf_assets_path, source.seq_len or config.training.seq_len)
+        check_fits(manifest, path, config.model.hf_assets_path, source.row_length(config.training.seq_len))
         nbytes = size(sum(record.bytes for record in manifest.files))
         return [probe.row("ok", f"{nbytes}, no truncated files; digest {manifest.digest[:12]}")]
 
