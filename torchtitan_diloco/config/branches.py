@@ -56,6 +56,34 @@ class BranchSettings:
     temperature: float | None = field(default=None, kw_only=True)
     max_epochs: float | None = field(default=None, kw_only=True)
 
+    @classmethod
+    def of(
+        cls,
+        sections: Mapping[str, Any],
+        semi_sync: SemiSyncConfig,
+        sources: Mapping[str, Mapping[str, Any]],
+        stages: Plan,
+        *,
+        inherits_mixture: bool,
+    ) -> "BranchSettings":
+        """Take the other attributes from the ``sections`` "optimizer" and "data", as a model record has them."""
+        data = sections.get("data", {})
+        return cls(
+            semi_sync,
+            sections.get("optimizer", {}).get("lr"),
+            sources,
+            stages,
+            data.get("shared", False),
+            inherits_mixture,
+            temperature=data.get("temperature"),
+            max_epochs=data.get("max_epochs"),
+        )
+
+
+def source_settings(table: DataSource, weight: float) -> dict[str, Any]:
+    """Return what an entry of `BranchSettings.sources` has from the source's table, and the ``weight`` that it gives."""
+    return {"path": table.path, "weight": weight, "setting": table.weight, "name": table.name}
+
 
 @dataclass(slots=True)
 class Inheritance:

@@ -7,12 +7,18 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.branches import SWITCH, BranchSettings, Inheritance, inheritance
+from torchtitan_diloco.config.branches import (
+    SWITCH,
+    BranchSettings,
+    Inheritance,
+    inheritance,
+    source_settings,
+)
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
@@ -245,15 +251,9 @@ def _inherited(config: RunConfig, point: BranchPoint, sources: Sources) -> Inher
     checkpoint = config.checkpoint
     if not (keeps_step(config) and checkpoint.initial_load_amendments):
         return Inheritance()
-    own = BranchSettings(
-        config.semi_sync,
-        config.optimizer.lr,
-        sources,
-        plan_of(config),
-        config.data.shared,
-        checkpoint.initial_load_mixture,
-        temperature=config.data.temperature,
-        max_epochs=config.data.max_epochs,
+    sections = {"optimizer": asdict(config.optimizer), "data": asdict(config.data)}
+    own = BranchSettings.of(
+        sections, config.semi_sync, sources, plan_of(config), inherits_mixture=checkpoint.initial_load_mixture
     )
     return inheritance(point, own)
 
@@ -265,7 +265,7 @@ def inherited_weights(config: RunConfig, point: BranchPoint) -> dict[str, float]
     sources = {}
     for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
         # A corpus that is only at the sites is taken to be the one that the origin had under its path.
-        described = {"path": source.path, "weight": weight, "setting": source.weight, "name": source.name}
+        described = source_settings(source, weight)
         name, entry = ready.get(source.path, (recorded.get(source.path, source.path), described))
         sources[name] = entry
     weights: Mapping[str, float] = _inherited(config, point, sources).changes.get(WEIGHTS, [{}, {}])[1]
@@ -315,11 +315,7 @@ def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
                     retired,
                 )
                 samples = split(whole, config.data.held_out, placement)[0]
-                entry = source_entry(source.path, len(samples)) | {
-                    "weight": weight,
-                    "setting": source.weight,
-                    "name": source.name,
-                }
+                entry = source_entry(source.path, len(samples)) | source_settings(source, weight)
                 sources[samples.digest[:NAME_LENGTH]] = entry
     return sources
 

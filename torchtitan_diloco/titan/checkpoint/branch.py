@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE
 
-from torchtitan_diloco.config.branches import BranchSettings, Inheritance, inheritance
-from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.branches import BranchSettings, Inheritance, inheritance, source_settings
+from torchtitan_diloco.config.schema.diloco import DataSource, SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import MergeConfig
 from torchtitan_diloco.data.reading.branches import SampleOrder, branch_positions, source_entry
 from torchtitan_diloco.data.reading.streams import check_streams
@@ -58,8 +58,8 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
                         "count towards the budget; raise training.tokens"
                     )
                 method.inherited_tokens = tokens
-            if setup.cooldown_start:
-                warnings += point.cooldown_warnings(_own_lr(checkpoints))
+            if setup.cooldown_start and setup.group.is_gateway:
+                warnings += point.cooldown_warnings(_own_settings(checkpoints, setup).lr)
             if checkpoints.inherits_amendments and (point.amended() or setup.stages):
                 warnings += _inherit_amendments(checkpoints, point, method, setup, step)
         if DATALOADER not in checkpoints.exclude_from_loading:
@@ -109,40 +109,19 @@ def _inherit_amendments(
     return inherited.warnings
 
 
-def _own_lr(checkpoints: WarmStart) -> float | None:
-    settings = checkpoints.record.settings if checkpoints.record else {}
-    return float(settings["optimizer"]["lr"]) if "optimizer" in settings else None
-
-
 def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
     sources = {}
     if isinstance(feed := setup.feed, CorpusDataLoader):
         order = _order_of(feed)
         for source, table in zip(feed.sources, feed.tables, strict=True):
-            sources[source.name] = {
-                **order.sources[source.name],
-                "weight": source.weight,
-                "setting": table.weight,
-                "name": table.name,
-            }
+            sources[source.name] = source_settings(table, source.weight) | dict(order.sources[source.name])
     for listed in setup.sources:
         if not listed.name:
-            sources[listed.stage_name] = {
-                "path": listed.path,
-                "weight": 0.0,
-                "setting": 0.0,
-                "name": listed.stage_name,
-            }
-    is_shared = bool(setup.settings.get("data.shared"))
-    return BranchSettings(
-        setup.config,
-        _own_lr(checkpoints),
-        sources,
-        setup.stages,
-        is_shared,
-        checkpoints.inherits_mixture,
-        temperature=setup.settings.get("data.temperature"),
-        max_epochs=setup.settings.get("data.max_epochs"),
+            table = DataSource(path=listed.path, name=listed.stage_name, weight=0.0)
+            sources[listed.stage_name] = source_settings(table, 0.0)
+    sections = checkpoints.record.settings if checkpoints.record else {}
+    return BranchSettings.of(
+        sections, setup.config, sources, setup.stages, inherits_mixture=checkpoints.inherits_mixture
     )
 
 
