@@ -25,8 +25,8 @@ lr_scheduler = { warmup_steps = 2, decay_ratio = 0.0 }
 milestones.tokens = "20K"
 validation.enable = false
 semi_sync.sync_every = 4
-island.found_after_s = 5
-debug.pace_step_seconds = 0.4 # the run outlasts the set-up, the queue and the start of its cooldown
+metrics.log_freq = 1
+debug.pace_step_seconds = 0.7 # the run outlasts the set-up, the queue and the start of its cooldown
 slurm = { time = "1:00:00", ranks = 1 }
 islands = [{ id = 0, site = "trial" }, { id = 1, site = "trial" }]
 data.sources = [
