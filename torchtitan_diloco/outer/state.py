@@ -239,14 +239,18 @@ class OuterState:
         positions: Mapping[str, int],
         tokens: int = 0,
         inherited: Sequence[Amendment] = (),
+        leases: Leases | None = None,
     ) -> None:
         """Mark this initial state as pretrained, starting at ``progress``, before ``slot``, with streams at ``positions``.
 
         Pretrained weights count as ``tokens``, and at least as one, so that they take precedence over random weights.
         A branch's ``inherited`` amendments enter the lineage, so that islands which differ in them settle on one state.
+        Its ``leases`` take the place of the positions of their sources.
         """
         self.slot = slot
         self.positions = {name: position for name, position in positions.items() if position}
+        if leases is not None:
+            self._set_leases(leases)
         self.origin = Origin(
             weights_digest(state.digest for state in self.states), tokens=tokens, step=progress
         )
@@ -344,13 +348,17 @@ class OuterState:
     ) -> None:
         """Record which samples a slot has merged, and who reads the next ones."""
         if requests:
-            self.leases = (self.leases or Leases()).commit(requests, members, positions, self.positions)
-            leased = self.leases.pools
-            self.positions = {name: at for name, at in self.positions.items() if split(name)[0] not in leased}
+            self._set_leases((self.leases or Leases()).commit(requests, members, positions, self.positions))
         else:
             self.positions |= positions
         if self.hand_over:
             self.members = dict(members)
+
+    def _set_leases(self, leases: Leases) -> None:
+        self.leases = leases
+        self.positions = {
+            name: at for name, at in self.positions.items() if split(name)[0] not in leases.pools
+        }
 
     def _ending(
         self, slot: int, fragment: int, tokens: int, adopted: Sequence[Amendment]
@@ -643,8 +651,10 @@ def combine(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any
     for name, position in ({} if diverged else mine["positions"]).items():
         positions[name] = max(position, positions.get(name, 0))
     if "leases" in mine or "leases" in theirs:  # the table depends on all slots, so it cannot be combined
-        is_mine = mine_wins if diverged else turn_of(mine) > turn_of(theirs)
-        return {**(mine if is_mine else theirs), "slot": max(mine["slot"], theirs["slot"])}
+        # A branch has a table before its first slot, when only its tokens set it above random weights.
+        is_mine = ahead if diverged or turn_of(mine) == turn_of(theirs) else turn_of(mine) > turn_of(theirs)
+        winner, loser = (mine, theirs) if is_mine else (theirs, mine)
+        return with_origin_of(winner, loser, {**winner, "slot": max(mine["slot"], theirs["slot"])})
     combined = {
         **theirs,
         "fragments": [(m if mine_wins else t) if diverged else max(m, t, key=rank) for m, t in pairs],

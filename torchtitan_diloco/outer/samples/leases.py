@@ -325,6 +325,16 @@ class Leases:
                 draft.grant(island, request, parse_mask(holds[island].get(source, "")), kept[island])
         return Leases(self.turn + 1, {source: draft.pool() for source, draft in drafts.items()})
 
+    def released(self) -> "Leases":
+        """Return the table with which another run continues: all samples that are not committed are free."""
+        pools = {}
+        for source, pool in self.pools.items():
+            free = pool.free
+            for name, lease in pool.leases.items():
+                free += parse_name(name).block(pool.layout, lease.done, lease.size)
+            pools[source] = Pool(pool.layout, free)
+        return Leases(0, pools)
+
     @cached_property
     def description(self) -> dict[str, Any]:
         """The table as JSON data, which must not be modified."""

@@ -55,7 +55,7 @@ class EntryGateway:
             positions = feed.positions() if feed else batches.inherited if batches else {}
             slot = loop.clock.reached(step)
             self.session.state.begin(
-                loop.begun, slot, positions, loop.initial_tokens, loop.initial_amendments
+                loop.begun, slot, positions, loop.initial_tokens, loop.initial_amendments, loop.initial_leases
             )
 
     def accept_rollback_in_place(self, step: int) -> None:
