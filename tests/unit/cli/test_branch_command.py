@@ -177,6 +177,17 @@ def test_longer_sequences_come_from_the_same_corpora(capsys):
     assert dispatch(["validate", "anneal.toml"]) == 0  # the checkpoint has the same identity of the corpora
 
 
+def test_a_branch_first_reads_the_samples_that_its_run_has_left_in_an_epoch():
+    Path("few.txt").write_text("\n\n".join(map("And the king had {} sons.".format, range(120))))
+    sources = '[{ path = "few", prepare_from = "few.txt" }]'
+    Path("small.toml").write_text(f"{MAIN[: MAIN.index('stages')]}data.sources = {sources}")
+    train("small.toml")
+    branch("--at 512 --cooldown 512", "small.toml")
+    train("anneal.toml")
+    report = audit_run([Path("outputs/anneal")])
+    assert report.ok and [(row.samples, row.consumed) for row in report.epochs] == [(63, 63), (63, 1)]
+
+
 def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there():
     decaying = MAIN.replace("decay_ratio = 0.0", "decay_ratio = 1.0, min_lr_factor = 0.1").replace(
         ", lr_scale = 0.5", ""

@@ -41,7 +41,7 @@ def options(start: Path) -> list[str]:
 def first_positions(run: Path) -> dict[str, int]:
     """Return the samples by corpus that the run's ledger counts as read before its first step."""
     entries = read_ledger(run / "island-0" / IslandPaths.ledger)[0]
-    head = next(entry["positions"] for entry in entries if entry["kind"] == "head")
+    head = next(run_positions(entry) for entry in entries if entry["kind"] == "head")
     return {
         Path(source["path"]).name: sum(at for stream, at in head.items() if stream.startswith(name))
         for name, source in entries[0]["sources"].items()

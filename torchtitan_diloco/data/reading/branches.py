@@ -39,9 +39,11 @@ from torchtitan_diloco.data.reading.streams import NAME_LENGTH, shard_size
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.outer.description import leases_of
 from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.samples.assignment import split as split_shards
 from torchtitan_diloco.outer.samples.assignment import stream
+from torchtitan_diloco.outer.samples.leases import Leases
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, Sources, former_names
 from torchtitan_diloco.store.folder import StepPaths
 from torchtitan_diloco.store.model_record import CORPORA, LONGEST_SEQUENCE
@@ -193,6 +195,18 @@ def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tupl
         "set checkpoint.initial_load_model_only = false to continue from the earlier run's data position",
     )
     return {}, [warning] if repeated else []
+
+
+def branch_leases(point: BranchPoint, order: SampleOrder) -> Leases | None:
+    """Return which samples a run with elastic data has left unread, unless ``order`` gives its table another meaning.
+
+    The result does not depend on an island's sources, because all initial members must begin with one table.
+    """
+    table = leases_of(point.stored.description.get("outer", {}))
+    if table is None or (stored := point.positions()) is None:
+        return None
+    old = SampleOrder(**stored[1])
+    return table.released() if (old.seed, old.shards) == (order.seed, order.shards) else None
 
 
 def branch_warnings(views: Sequence[RunConfig]) -> list[str]:

@@ -13,7 +13,7 @@ from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE
 from torchtitan_diloco.config.branches import BranchSettings, Inheritance, inheritance, source_settings
 from torchtitan_diloco.config.schema.diloco import DataSource, SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import MergeConfig
-from torchtitan_diloco.data.reading.branches import SampleOrder, branch_positions, source_entry
+from torchtitan_diloco.data.reading.branches import SampleOrder, branch_leases, branch_positions, source_entry
 from torchtitan_diloco.data.reading.streams import check_streams
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec, fingerprint, from_layout, layout_of
@@ -63,7 +63,7 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
             if checkpoints.inherits_amendments and (point.amended() or setup.stages):
                 warnings += _inherit_amendments(checkpoints, point, method, setup, step)
         if DATALOADER not in checkpoints.exclude_from_loading:
-            warnings += _seek(point, setup, keep=wanted(DATALOADER))
+            warnings += _seek(point, method, setup, keep=wanted(DATALOADER))
     if checkpoints.changes_optimizer and isinstance(method, OuterLoop):
         method.loop.rewarm.start(setup.rollback_rewarm_steps)
     if checkpoints.began_with is not None:
@@ -134,7 +134,7 @@ def _require_floating_point(checkpoints: WarmStart, setup: Setup) -> None:
         )
 
 
-def _seek(point: BranchPoint, setup: Setup, keep: bool) -> list[str]:
+def _seek(point: BranchPoint, method: SemiSync, setup: Setup, keep: bool) -> list[str]:
     """Move the loader to the run's positions, and return the warnings."""
     feed = setup.feed
     found = None
@@ -144,6 +144,8 @@ def _seek(point: BranchPoint, setup: Setup, keep: bool) -> list[str]:
         return []
     if setup.group.is_gateway:
         found = branch_positions(point, _order_of(feed), keep)
+        if keep and isinstance(method, OuterLoop) and method.loop.data.is_leased:
+            method.loop.initial_leases = branch_leases(point, _order_of(feed))
     positions, warnings = setup.group.broadcast(found)
     # A shared state also passes on the positions of sources that only other islands hold.
     shared = setup.config.traits.shared_anchor or setup.config.traits.per_step
