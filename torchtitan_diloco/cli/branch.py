@@ -38,7 +38,7 @@ class BranchOptions:
     step: Annotated[int | None, shown("STEP", "the newest milestone")] = None
     """Instead of --at, start from the checkpoint or milestone of this step."""
     cooldown: Annotated[str | None, shown("TOKENS", "the run's own length and schedule")] = None
-    """Decay the learning rate over this many tokens, such as 200B, and then end."""
+    """Decay the learning rate over this many tokens, such as 200B, and then end. They must fill ten steps."""
     cooldown_steps: Annotated[int | None, shown("STEPS", "the run's own length and schedule")] = None
     """Likewise in steps, for a run without a token budget."""
     weights: Annotated[str | None, shown("WEIGHTS", "the mixture in effect")] = None

@@ -209,6 +209,7 @@ def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there():
         ("--at 8x --cooldown 1K", "--at 8x: give a number of tokens"),
         ("--at 512 --step 16", "give only one"),
         ("--cooldown 0", "give a number of tokens"),
+        ("--cooldown 20", "a step of the run has 32 on average; give at least 320"),
         ("--cooldown-steps 10", "give --cooldown instead"),
         ("", "--cooldown is missing"),
         ("--cooldown 1K --weights wep=1", "did you mean web?"),

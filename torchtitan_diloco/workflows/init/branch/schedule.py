@@ -30,6 +30,8 @@ def set_length(
         raise UserError("--cooldown: the run has no token budget; give --cooldown-steps instead")
     if steps and merged:
         raise UserError("--cooldown-steps: the run has a token budget; give --cooldown instead")
+    if tokens and merged:
+        _require_steps(tokens, merged // max(1, progress))
     if not (tokens or steps):
         _keep_length(draft, point, progress, merged)
         return
@@ -59,6 +61,15 @@ def set_length(
         draft.put(FADE, float(f"{share:.6g}"), "the cooldown's share of the whole run")
     length = f"{tokens:,} tokens" if tokens else f"{steps:,} steps"
     draft.remarks.append(f"Its learning rate decays over {length}.")
+
+
+def _require_steps(tokens: int, per_step: int) -> None:
+    """Raise UserError if a cooldown is too short for a decay, as when the user has given steps instead of tokens."""
+    if tokens < (least := MIN_COOLDOWN_STEPS * per_step):
+        raise UserError(
+            f"--cooldown {tokens:,}: counts tokens, and a step of the run has {per_step:,} on average; give at least "
+            f"{least:,}, which are {MIN_COOLDOWN_STEPS} steps"
+        )
 
 
 def _keep_length(draft: BranchDraft, point: BranchPoint, progress: int, merged: int | None) -> None:
