@@ -106,6 +106,8 @@ def test_a_lease_that_is_not_renewed_goes_to_the_others_without_its_committed_sa
     assert table.positions == {kept: 3, "a/0-3@4#1.5": 0}
     assert run_positions({"leases": table.description}) == {"a/0": 5, "a/1": 5, "a/2": 1, "a/3": 4}
     assert Leases.from_json(json.loads(json.dumps(table.description))) == table
+    released = table.released().pools["a"]
+    assert not released.leases and released.consumed() == table.pools["a"].consumed()
 
 
 def test_a_finished_gloo_island_waits_for_the_islands_of_the_last_term(monkeypatch):

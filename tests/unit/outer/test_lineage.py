@@ -3,9 +3,19 @@
 import torch
 
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.history.lineage import KEPT, MARK, has_more, have_diverged, takes_precedence
+from torchtitan_diloco.outer.history.lineage import (
+    AWAITED,
+    KEPT,
+    MARK,
+    Origin,
+    has_more,
+    have_diverged,
+    takes_precedence,
+)
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.samples.leases import Leases, Pool
+from torchtitan_diloco.outer.samples.places import Layout
 from torchtitan_diloco.outer.state import OuterState, combine
 
 SIZE = 2
@@ -96,3 +106,15 @@ def test_states_of_earlier_versions_without_a_trail_are_read_and_compared_by_the
     assert not have_diverged(described, state.describe())
     assert have_diverged(described, branch(state, 1).describe()) is False
     assert have_diverged(described, branch(go_on(founded(), 2), 1, islands=(1,)).describe())
+
+
+def test_a_branch_with_leases_replaces_the_weights_of_an_island_that_has_begun_the_run_without_its_origin():
+    waiting = founded()
+    waiting.origin = Origin(AWAITED, began=7)
+    branch = founded()
+    leases = Leases(0, {"a": Pool.of("a", Layout(8, 2), {"a/0": 3})})
+    branch.begin(4, 1, {"a/0": 3, "b/0": 1}, tokens=100, leases=leases)
+    for pair in ((waiting, branch), (branch, waiting)):
+        combined = combine(*(state.describe() for state in pair))
+        assert (combined["leases"], combined["positions"]) == (leases.description, {"b/0": 1})
+        assert (combined["origin"]["tokens"], combined["origin"]["began"]) == (100, 7)
