@@ -79,6 +79,8 @@ def write_branch(file: Path, request: Request) -> tuple[Resolved, list[str]]:
         undo.callback(shutil.rmtree, pinned)
         trial = Path(scratch, request.output.name)
         set_length(draft, point, origin.progress, request.cooldown, request.cooldown_steps, trial)
+        if file.is_dir():  # its copy of the settings has every key
+            draft.drop_defaults(trial)
         _require_fit(draft.load(trial))
         draft.write()
         undo.pop_all()

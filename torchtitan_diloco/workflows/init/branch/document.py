@@ -1,15 +1,24 @@
 """A branch's file while it is being derived from that of its run."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import tomli_w
+
+from torchtitan_diloco.config.load import ConfigError, load_again
 from torchtitan_diloco.config.parsing.reader import for_island
+from torchtitan_diloco.config.parsing.toml_text import Path as KeyPath
 from torchtitan_diloco.config.resolved import ABSENT, Resolved
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.workflows.init.draft import Draft
+from torchtitan_diloco.workflows.run.launch import DEVICE_DEFAULTS
 
 Table = dict[str, Any]
+
+_ALWAYS_WRITTEN = ("model.name", "data.sources.weight", *DEVICE_DEFAULTS)
+"""These keys mean something even at their defaults."""
 
 
 class BranchDraft(Draft):
@@ -49,3 +58,61 @@ class BranchDraft(Draft):
         for table, _ in self.written(key):
             if table[name] != ABSENT:
                 table[name] = convert(table[name])
+
+    def drop_defaults(self, trial: Path) -> None:
+        """Remove the keys without which the branch has the same settings. ``trial`` is a scratch file for `load`."""
+        whole = self.load(trial)
+        dropped: set[KeyPath] = set()
+
+        def is_needless(keys: list[KeyPath]) -> bool:
+            text = tomli_w.dumps(_without(self._document, dropped.union(keys)))
+            try:
+                return load_again(replace(whole, text=text), None).config == whole.config
+            except ConfigError:
+                return False
+
+        def drop_among(keys: list[KeyPath]) -> None:
+            """Most keys have their defaults, so a bisection needs far fewer loads than one for each."""
+            if is_needless(keys):
+                dropped.update(keys)
+            elif half := len(keys) // 2:
+                drop_among(keys[:half])
+                drop_among(keys[half:])
+
+        drop_among([path for path in _key_paths(self._document) if not self._is_meant(path)])
+        self._document = _without(self._document, dropped)
+
+    def _is_meant(self, path: KeyPath) -> bool:
+        """Return whether `put` has set a key, or it stays for another reason."""
+        key = ".".join(part for part in path if isinstance(part, str)).removeprefix("islands.")
+        return path in self._comments or key in _ALWAYS_WRITTEN
+
+
+def _is_array_of_tables(value: Any) -> bool:
+    return isinstance(value, list) and bool(value) and all(isinstance(item, dict) for item in value)
+
+
+def _key_paths(table: Table, path: KeyPath = ()) -> Iterator[KeyPath]:
+    """Yield the path of each value in a table and in those below it."""
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from _key_paths(value, (*path, name))
+        elif _is_array_of_tables(value):
+            for index, item in enumerate(value):
+                yield from _key_paths(item, (*path, name, index))
+        else:
+            yield (*path, name)
+
+
+def _without(table: Table, dropped: Set[KeyPath], path: KeyPath = ()) -> Table:
+    """Copy a table without some of its `_key_paths`, and without the tables that are then empty."""
+    kept: Table = {}
+    for name, value in table.items():
+        if isinstance(value, dict):
+            if rest := _without(value, dropped, (*path, name)):
+                kept[name] = rest
+        elif _is_array_of_tables(value):
+            kept[name] = [_without(item, dropped, (*path, name, index)) for index, item in enumerate(value)]
+        elif (*path, name) not in dropped:
+            kept[name] = value
+    return kept
