@@ -100,6 +100,10 @@ def _loss_of(target: RollbackTarget, run: Run) -> str:
     return value if sample.step == target.step else f"{value} at {sample.step}"
 
 
+def _kept_as(target: RollbackTarget) -> str:
+    return f"{target.kept_as}, for {target.kept_for}" if target.kept_for else target.kept_as
+
+
 def describe(history: RollbackHistory, run: Run) -> str:
     """Format the output of --list."""
     has_losses = any(one.held_out.last() for one in run.summaries().values())
@@ -109,7 +113,7 @@ def describe(history: RollbackHistory, run: Run) -> str:
 
     lines = [f"{'step':>10} {'next slot':>10} {'merged tokens':>18}  {cell('held-out loss')}kept as"]
     lines += [
-        f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {cell(_loss_of(one, run))}{one.kept_as}"
+        f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {cell(_loss_of(one, run))}{_kept_as(one)}"
         for one in history.targets
     ]
     if not history.targets:

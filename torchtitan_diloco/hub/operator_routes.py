@@ -59,7 +59,7 @@ class Rollbacks:
     async def _history(self, milestones: list[Milestone]) -> RollbackHistory:
         damage = await asyncio.to_thread(lambda: [_damage(m) for m in milestones])
         found = [
-            (RollbackTarget.of(m.step, m.outer, "milestone of the hub", m.files), why)
+            (RollbackTarget.of(m.step, m.outer, "milestone of the hub", m.files, m.marks), why)
             for m, why in zip(milestones, damage, strict=True)
             if m.outer
         ]

@@ -17,6 +17,7 @@ from torchtitan_diloco.net.http.tls import client_context
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Release
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.net.tokens import TokenFile
+from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
     BATCH_SCALE,
@@ -27,6 +28,7 @@ from torchtitan_diloco.outer.history.amendments import (
     WEIGHTS,
 )
 from torchtitan_diloco.outer.history.rollback import Rollback
+from torchtitan_diloco.outer.history.token_marks import describe_marks
 from torchtitan_diloco.store.commit_marker import Files
 from torchtitan_diloco.store.milestones import tokens_in
 from torchtitan_diloco.util.schema import Natural
@@ -53,18 +55,29 @@ class RollbackRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RollbackTarget(msgspec.Struct, frozen=True):
-    """A step that the run can return to, with the run's merged tokens at that step."""
+    """A step that the run can return to, with the run's merged tokens at that step.
+
+    Attributes:
+        kept_for: See `describe_marks`; "" unless it is a milestone with token marks.
+    """
 
     step: int
     slot: int
     tokens: int
     kept_as: str
+    kept_for: str = ""
 
     @classmethod
     def of(
-        cls, step: int, state: Mapping[str, Any], kept_as: str, files: Files | None = None
+        cls,
+        step: int,
+        state: Mapping[str, Any],
+        kept_as: str,
+        files: Files | None = None,
+        marks: range = range(0),
     ) -> "RollbackTarget":
-        return cls(step, state["slot"], tokens_in(state, files or {}), kept_as)
+        kept_for = describe_marks(marks, agreed_in(state)) if marks else ""
+        return cls(step, state["slot"], tokens_in(state, files or {}), kept_as, kept_for)
 
 
 class RollbackHistory(msgspec.Struct, frozen=True):

@@ -58,12 +58,14 @@ class Snapshot:
         step: Run progress.
         outer: The state's description.
         files: Size and hash of the state's tensor files.
+        marks: See `Milestone`.
     """
 
     path: Path
     step: int
     outer: State
     files: Mapping[str, tuple[int, str]]
+    marks: range = range(0)
 
     @property
     def rollbacks(self) -> tuple[Rollback, ...]:
@@ -73,7 +75,7 @@ class Snapshot:
         return is_discarded(self.outer, rollbacks, self.step)
 
 
-def read_snapshot(path: Path, step: int) -> Snapshot | None:
+def read_snapshot(path: Path, step: int, marks: range = range(0)) -> Snapshot | None:
     """Read the outer state's description in a folder; None if there is none. ``step`` is the run progress."""
     try:
         content = json.loads(StepPaths(path).description.read_bytes())
@@ -87,7 +89,7 @@ def read_snapshot(path: Path, step: int) -> Snapshot | None:
         }
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
-    return Snapshot(path, step, outer, files)
+    return Snapshot(path, step, outer, files, marks)
 
 
 def _read_checkpoint(path: Path, step: int) -> Snapshot | None:
@@ -113,7 +115,7 @@ def newest_state(folder: Path) -> State | None:
 
 def milestone_snapshots(folder: Path) -> list[Snapshot]:
     """List the milestones that have an outer state."""
-    found = (read_snapshot(one.path, one.step) for one in milestones.list_milestones(folder))
+    found = (read_snapshot(one.path, one.step, one.marks) for one in milestones.list_milestones(folder))
     return [snapshot for snapshot in found if snapshot]
 
 

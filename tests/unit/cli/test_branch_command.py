@@ -110,6 +110,14 @@ def test_an_island_keeps_each_multiple_and_each_end_of_a_stage_beside_the_thinne
     assert sum(not one.marks for one in found) == 2
 
 
+def test_the_list_of_a_rollback_says_what_those_milestones_are_kept_for(capsys):
+    assert dispatch(["rollback", "main.toml", "--list"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert [line.partition("milestone of island 0, for ")[2] for line in lines if ", for " in line] == [
+        *("a stage's end at 192 tokens", "512 tokens", "a stage's end at 704 tokens", "1,024 tokens")
+    ]
+
+
 def test_a_cooldown_has_the_mixture_and_the_rate_in_effect_and_outlives_its_run(capsys):
     written = branch("--at 512 --cooldown 1280")
     assert "stages" not in written and written["training"]["cooldown_tokens"] == 1280
@@ -243,11 +251,21 @@ def test_a_file_with_another_model_than_the_runs_is_refused(capsys):
     assert "model.dim was 32 and is 64" in printed(capsys) and not list(Path().glob("*anneal*"))
 
 
-def test_a_run_folder_stands_for_its_stored_settings():
+def test_a_run_folder_gives_the_same_branch_in_as_short_a_file(capsys):
+    def branched(run):
+        branch("--step 16 --cooldown 1K", run)
+        capsys.readouterr()
+        assert dispatch(["validate", "anneal.toml"]) == 0
+        warnings = [line for line in "".join(capsys.readouterr()).splitlines() if line.startswith("warning")]
+        found = load_config("anneal.toml").config, warnings, len(Path("anneal.toml").read_text().splitlines())
+        Path("anneal.toml").unlink()
+        shutil.rmtree("anneal.origin")
+        return found
+
+    config, warnings, lines = branched("main.toml")
     Path("outputs/main/config.toml").write_text(to_toml(load_config("main.toml").config))
     Path("outputs/main").rename("moved")
-    assert branch("--step 16 --cooldown 1K", "moved")["data"]["sources"][0]["weight"] == 3
-    assert dispatch(["validate", "anneal.toml"]) == 0
+    assert branched("moved") == (config, warnings, pytest.approx(lines, rel=0.2))
 
 
 def test_only_the_other_milestones_are_exported_as_a_mean():

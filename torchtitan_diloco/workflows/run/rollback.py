@@ -104,7 +104,10 @@ class LocalRollback:
 
     def history(self) -> RollbackHistory:
         found = [
-            (RollbackTarget.of(one.step, one.outer, kind, one.files), incomplete(one.path, one.files))
+            (
+                RollbackTarget.of(one.step, one.outer, kind, one.files, one.marks),
+                incomplete(one.path, one.files),
+            )
             for one, kind in self._surviving()
         ]
         remedy = (
