@@ -147,8 +147,7 @@ def test_a_slow_site_that_skips_steps_gets_the_shares_too(tmp_path, method):
     assert len(learners[1].record.errors()) > 20
     for learner in learners:
         read, due = learner.record.totals()
-        # Each gap in the steps adds an error, and they add up as those of random draws do at worst.
-        assert (np.abs(read - due) <= SLACK + np.sqrt(due)).all()
+        assert np.abs(read - due).max() <= 2 * SLACK
 
 
 def test_a_run_of_an_earlier_release_keeps_its_order(tmp_path):

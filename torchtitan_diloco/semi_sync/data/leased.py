@@ -303,6 +303,8 @@ class LeasedData(DataAssignment):
         self._stops: dict[str, int] = {}
         self._taken = self._walk.taken  # samples read, as of the last call of ``stepped``
         self._per_step = 0  # samples
+        self._step: int | None = None  # the latest that this job has begun
+        self._skipped_steps = 0  # by this job, since its step has last gone back
 
     @property
     def sharing(self) -> Sharing:
@@ -397,8 +399,14 @@ class LeasedData(DataAssignment):
         return self._holder.uncommitted(outer.leases, self._walk.positions())
 
     def before_step(self, outer: OuterState | None, step: int) -> None:
-        # The step outlasts a kill, a heal and a purge, and goes back only with the model.
-        self._walk.seek((step - 1) * self._lease_feed.batches_per_step)
+        # The step outlasts a kill, a heal and a purge, and goes back only with the model. Within a job, the steps that
+        # the island skips are left out, because each gap in the sequence would add to the error of the sources' shares.
+        if self._step is not None and step >= self._step:
+            self._skipped_steps += max(0, step - self._step - 1)
+        else:
+            self._skipped_steps = 0
+        self._step = step
+        self._walk.seek((step - 1 - self._skipped_steps) * self._lease_feed.batches_per_step)
         # Keep a rare source's first samples out of the grants that a pending header has asked for.
         if unread := self._unread():  # the same on all ranks
             self._apply(outer, self._holder.moved_claims(outer, self._spans(), unread) if outer else None)
