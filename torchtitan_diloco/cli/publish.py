@@ -18,6 +18,7 @@ from torchtitan_diloco.observe.milestone_command import (
     following,
     subject_of,
 )
+from torchtitan_diloco.observe.milestone_scores import ScoreKeeper
 from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.folder import MilestonesPaths
 from torchtitan_diloco.store.milestones import MilestoneCommandProgress, progress_in
@@ -39,6 +40,8 @@ class PublishOptions:
     """The run's TOML file."""
     island: Annotated[int | None, shown("N", "milestones.island"), ISLAND_ID] = None
     """The island whose milestones are used, unless a hub holds the model."""
+    step: Annotated[int | None, shown("STEP", "none")] = None
+    """First repeat the command for this earlier milestone, whose scores are missing."""
 
 
 PARSER = Parser[PublishOptions]("publish", PublishOptions, with_settings=PublishOptions)
@@ -72,8 +75,16 @@ def main(argv: Sequence[str]) -> int:
             f"FILE: {publisher.folder} has no milestone of the run's history; start `publish` in the run's working "
             "directory on the hub's host, or give the --island of this site"
         )
+    earlier = {one.step: one for one in ScoreKeeper.unscored(usable[:-1])}
+    if options.step is not None and options.step not in earlier:
+        steps = ", ".join(map(str, earlier))
+        remedy = f"give one of {steps}, or leave it out" if earlier else "leave it out"
+        raise UserError(
+            f"--step {options.step}: no milestone before the newest lacks its scores there; {remedy}"
+        )
+    again = None if options.step is None else earlier[options.step]
     print(f"the output of {subject} goes to {MilestonesPaths(publisher.folder).log}", flush=True)
-    with following(config.milestones, publisher, ScoreCurves.of(config), by_hand=True) as finish:
+    with following(config.milestones, publisher, ScoreCurves.of(config), by_hand=True, again=again) as finish:
         finish(lambda: stop.count)
     progress = progress_in(publisher.folder) or MilestoneCommandProgress()
     if publisher.waiting(progress):

@@ -234,13 +234,19 @@ class IslandPublisher(Publisher):
 
 @contextmanager
 def following(
-    config: MilestonesConfig, publisher: Publisher, curves: ScoreCurves = NO_CURVES, *, by_hand: bool = False
+    config: MilestonesConfig,
+    publisher: Publisher,
+    curves: ScoreCurves = NO_CURVES,
+    *,
+    by_hand: bool = False,
+    again: Milestone | None = None,
 ) -> Iterator[Finish]:
     """Export the new milestones and run the command, as configured. Leaving kills either, and reports what is left.
 
     Args:
         by_hand: Also run it for the newest milestone if it has failed there, has never run in this folder, or has
             run for steps that are discarded since.
+        again: An earlier milestone that lacks its scores, for which to run it first.
 
     Yields:
         ``MilestoneCommand.finish``.
@@ -248,7 +254,7 @@ def following(
     if not config.actions:
         yield lambda should_stop: None
         return
-    with closing(MilestoneCommand(config, publisher, curves, by_hand)) as command:
+    with closing(MilestoneCommand(config, publisher, curves, by_hand, again)) as command:
         yield command.finish
 
 
@@ -256,9 +262,15 @@ class MilestoneCommand:
     """The thread of ``following``."""
 
     def __init__(
-        self, config: MilestonesConfig, publisher: Publisher, curves: ScoreCurves, by_hand: bool
+        self,
+        config: MilestonesConfig,
+        publisher: Publisher,
+        curves: ScoreCurves,
+        by_hand: bool,
+        again: Milestone | None,
     ) -> None:
         self._config = config
+        self._again = again
         self._subject = subject_of(config)
         self._publisher = publisher
         self._folder = publisher.folder
@@ -344,6 +356,10 @@ class MilestoneCommand:
                 if is_ours:
                     self._save()
                     self._report()  # also a failure of the previous job, whose alert has ended with that job
+                    if again := self._again:
+                        self._again = None
+                        self._handle(again, newest=self._publisher.usable()[-1])
+                        continue
                     if not (waiting := self._publisher.waiting(self._progress)):
                         if self._config.export:  # a rollback need not leave a new milestone
                             self._prune_exports()
@@ -357,9 +373,11 @@ class MilestoneCommand:
             self._reported = self._progress.failure
             self._publisher.report(self._reported)
 
-    def _handle(self, milestone: Milestone) -> None:
+    def _handle(self, milestone: Milestone, newest: Milestone | None = None) -> None:
+        """Run the command. If it is repeated for an earlier milestone, ``newest`` tells which steps are discarded."""
+        newest = newest or milestone
         progress = self._progress
-        discarded = progress.discarded_steps(milestone.step, milestone.outer)
+        discarded = progress.discarded_steps(newest.step, newest.outer)
         progress.begun.setdefault(milestone.step, ancestry(milestone.outer))
         self._save()
         is_kept = _presence(milestone)
@@ -374,24 +392,34 @@ class MilestoneCommand:
             if code not in _SIGNALLED:
                 break
         if not problem:
-            progress.succeed(milestone.step, milestone.outer)
-            if self._config.command and (unread := self._collect_scores(milestone)):
+            progress.succeed(newest.step, newest.outer)
+            if self._config.command and (unread := self._collect_scores(milestone, newest)):
                 problem = f"{program_of(self._config.command)} {unread}"
-        progress.done = milestone.time
+        if self._expects_scores:
+            self._scores.note_outcome(milestone)
+        progress.done = max(progress.done, milestone.time)
         progress.failure = self._describe(milestone.step, problem)
         self._save()
         self._report()
 
-    def _collect_scores(self, milestone: Milestone) -> str:
+    @property
+    def _expects_scores(self) -> bool:
+        return self._config.export and any("{scores}" in word for word in self._config.command)
+
+    def _collect_scores(self, milestone: Milestone, newest: Milestone) -> str:
         """Return what went wrong, or "". With an export, the command has scored that, which may be a mean."""
-        is_exported = self._config.export
-        is_expected = is_exported and any("{scores}" in word for word in self._config.command)
-        averaged = averaged_steps(milestone) if is_exported else []
-        return self._scores.collect(milestone, averaged, is_expected=is_expected)
+        averaged = averaged_steps(milestone) if self._config.export else []
+        return self._scores.collect(milestone, newest, averaged, is_expected=self._expects_scores)
 
     def _describe(self, step: int, problem: str) -> str:
         """Return the alert after a command has ended."""
         found = [f"{problem} at step {step}; see {MilestonesPaths(self._folder).log}"] if problem else []
+        lacking = self._scores.unscored(self._publisher.usable()) if self._expects_scores else []
+        if steps := [str(one.step) for one in lacking if one.step != step]:
+            found.append(
+                f"the scores of step {', '.join(steps)} are still missing; repeat it for each with "
+                "`torchtitan-diloco publish FILE --step STEP`"
+            )
         if skipped := take_skipped(self._folder):
             found.append(
                 f"it has not run for step {', '.join(skipped)}, whose milestones were pruned while they waited; raise "

@@ -4,7 +4,7 @@ import logging
 import math
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from secrets import token_hex
@@ -15,7 +15,7 @@ from torchtitan_diloco.observe.summary.folder import load_hub_state
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.outer.history.rollback import State, rollbacks_of
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
-from torchtitan_diloco.store.folder import SCORES, MilestonesPaths
+from torchtitan_diloco.store.folder import SCORES, MilestonesPaths, StepPaths
 from torchtitan_diloco.store.milestones import Milestone
 from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state
 from torchtitan_diloco.store.scores import Scored, load_scores, not_rolled_back, save_scores
@@ -54,29 +54,50 @@ class ScoreKeeper:
         return str(self._output / SCORES)
 
     def collect(
-        self, milestone: Milestone, averaged: Sequence[int] = (), *, is_expected: bool = False
+        self,
+        milestone: Milestone,
+        newest: Milestone,
+        averaged: Sequence[int] = (),
+        *,
+        is_expected: bool = False,
     ) -> str:
         """Store the sound scores of a command that has succeeded. Return what went wrong, or "".
 
         Args:
+            newest: The milestone itself, unless the command was repeated for an older one.
             averaged: The steps of the milestones whose mean the command was given.
             is_expected: Whether the command was told to write scores.
         """
         try:
             scores, problems = read_scores(self._output) if self._output else ({}, [])
-            kept = [one for one in load_scores(self._home) if one.leads_to(milestone.step, milestone.outer)]
+            kept = [one for one in load_scores(self._home) if one.leads_to(newest.step, newest.outer)]
             if scores:
                 kept = [
                     *(one for one in kept if one.step != milestone.step),
                     Scored.of(milestone, scores, averaged),
                 ]
-            self._store(kept)
+            self._store(sorted(kept, key=lambda one: one.step))
         except OSError as error:
             return f"has ended, but {self._home / SCORES} cannot be updated ({error.strerror})"
         if problems:
             kept_part = f", beside {len(scores):,} sound ones" if scores else ""
             return f"has left malformed scores{kept_part} ({printable(first_names(problems, 3))}; {FORM})"
         return "has left no scores" if is_expected and not scores else ""
+
+    def note_outcome(self, milestone: Milestone) -> None:
+        """Record whether a milestone that should have scores lacks them. The record is pruned or discarded with it."""
+        marker = StepPaths(milestone.path).unscored
+        scored = (one for one in load_scores(self._home) if one.step == milestone.step)
+        with suppress(OSError):  # it only feeds the alert
+            if any(one.leads_to(milestone.step, milestone.outer) for one in scored):
+                marker.unlink(missing_ok=True)
+            else:
+                marker.touch()
+
+    @staticmethod
+    def unscored(milestones: Iterable[Milestone]) -> list[Milestone]:
+        """Select the milestones that lack their scores, according to `note_outcome`."""
+        return [one for one in milestones if StepPaths(one.path).unscored.exists()]
 
     def is_due(self, is_last_chance: bool) -> bool:
         """Return whether it is time to ``follow``."""

@@ -327,6 +327,8 @@ class StepPaths(_Folder):
     """The files of that model's tokenizer."""
     final = Entry("final")
     """An empty file in the milestone with which the run has finished. The run may have been lengthened since."""
+    unscored = Entry("unscored")
+    """An empty file in a milestone for which ``milestones.command`` was to leave scores, and has not."""
     milestone_time = Entry("milestone_time.txt")
     """In an export of ``milestones.export``, tells its milestone from another history's of the same step."""
 

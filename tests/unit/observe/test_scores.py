@@ -31,7 +31,7 @@ from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.history import lineage
 from torchtitan_diloco.outer.history.rollback import rolled_back
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.store.exports import export_of
+from torchtitan_diloco.store.exports import export_of, mark_exported
 from torchtitan_diloco.store.milestones import MilestoneWriter, command_failure_in, list_milestones
 from torchtitan_diloco.store.rollbacks import discard_lost, milestone_snapshots, record_loss, write_request
 from torchtitan_diloco.store.scores import Scored, load_scores, one_history, save_scores
@@ -252,6 +252,26 @@ def test_a_command_that_was_given_the_file_must_leave_scores(hub, monkeypatch):
     with following(MilestonesConfig(export=True, command=["echo", "{scores}"]), hub) as finish:
         finish(lambda: False)
     assert "has left no scores at step 2" in command_failure_in(hub.folder)
+
+
+def test_the_alert_for_missing_scores_lasts_until_the_command_is_repeated_for_their_milestone(hub, tmp_path):
+    for one in hub.usable():
+        export_of(one).mkdir(parents=True)
+        mark_exported(one)
+    (hub.folder / "command.json").write_text("{}")
+
+    def run(script, **options):
+        config = MilestonesConfig(export=True, command=["sh", "-c", script, "{scores}"])
+        with following(config, hub, **options) as finish:
+            finish(lambda: False)
+        return [one.step for one in load_scores(tmp_path / "hub")], command_failure_in(hub.folder)
+
+    steps, alert = run(f'[ "$DILOCO_MILESTONE_STEP" = 1 ] || {BY_STEP}')
+    assert steps == [2] and "the scores of step 1 are still missing" in alert
+    calls = tmp_path / "calls"
+    script = f'echo "$DILOCO_MILESTONE_STEP:$DILOCO_DISCARDED_STEPS" >> {calls}; {BY_STEP}'
+    assert run(script, by_hand=True, again=hub.usable()[0]) == ([1, 2], "")
+    assert calls.read_text().split() == ["1:", "2:"]
 
 
 def test_an_oversized_file_is_not_read(tmp_path):
