@@ -196,14 +196,16 @@ class _Draft:
             self._claimed.append(name)
         self._leases[name] = lease._replace(done=max(position, lease.done), size=max(position, lease.size))
 
-    def renew(self, requests: Mapping[int, Request], read: Mapping[str, int]) -> dict[int, list[str]]:
+    def renew(
+        self, requests: Mapping[int, Request], keep: Mapping[int, set[str]], read: Mapping[str, int]
+    ) -> dict[int, list[str]]:
         """Renew the leases that are kept or read, and let others expire. Return the kept ones by island."""
         kept: dict[int, list[str]] = {island: [] for island in requests}
         for name, lease in list(self._leases.items()):
             about = parse_name(name)
             request = requests.get(about.island)
             unseen = request and about.claim is None and about.turn >= request["turn"]
-            if is_kept := request and (unseen or name in request["keep"]):
+            if is_kept := request and (unseen or name in keep[about.island]):
                 kept[about.island].append(name)
             if request and (is_kept or name in read):
                 wanted = request["sources"][self._source][2]
@@ -317,9 +319,10 @@ class Leases:
         drafts = {source: _Draft(source, pool, self.turn) for source, pool in sorted(pools.items())}
         for name, position in sorted(read.items()):
             drafts[parse_name(name).source].commit(name, position)
+        keep = {island: set(request["keep"]) for island, request in requests.items()}
         for source, draft in drafts.items():
             asking = {island: request for island, request in requests.items() if source in request["sources"]}
-            kept = draft.renew(asking, read)
+            kept = draft.renew(asking, keep, read)
             draft.extend_claims()
             for island, request in asking.items():
                 draft.grant(island, request, parse_mask(holds[island].get(source, "")), kept[island])

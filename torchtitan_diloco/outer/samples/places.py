@@ -84,6 +84,8 @@ class Layout(NamedTuple):
 
     def before(self, mask: int, place: int) -> int:
         """Count the samples of ``mask`` before a place. For one shard, that is the position in its stream."""
+        if mask == self.everything:  # as in most leases, of which each slot goes through several per source
+            return place
 
         def in_epoch(places: int) -> int:
             rows, rest = divmod(places, self.shards)
@@ -97,8 +99,8 @@ class Layout(NamedTuple):
 
     def after(self, mask: int, begin: int, count: int) -> int:
         """Return the place that follows the first ``count`` samples of ``mask`` from ``begin`` on."""
-        if not count:
-            return begin
+        if not count or mask == self.everything:
+            return begin + count
         epoch, last = divmod(self.before(mask, begin) + count - 1, self.before(mask, self.samples))
         row, column = divmod(last, mask.bit_count())
         return epoch * self.samples + row * self.shards + shards_of(mask)[column] + 1
