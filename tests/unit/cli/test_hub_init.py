@@ -275,7 +275,7 @@ def test_two_runs_share_a_sites_folder(is_released):
         calls = [typed(island, f"commands-{name}.txt") for island in range(3)]
         assert all(f"{name}.toml" in each["slurm"] for each in calls)
         places += [
-            transport.dir,
+            calls[2]["mirror"][-1],
             load_config(f"sites/island-1/{name}.toml", ["--island.id=1"]).config.slurm.setup[-1],
         ]
     assert len(set(places)) == 4 and "second.toml" in typed(0)["slurm"]
