@@ -239,18 +239,17 @@ class OuterState:
         positions: Mapping[str, int],
         tokens: int = 0,
         inherited: Sequence[Amendment] = (),
-        leases: Leases | None = None,
     ) -> None:
         """Mark this initial state as pretrained, starting at ``progress``, before ``slot``, with streams at ``positions``.
 
         Pretrained weights count as ``tokens``, and at least as one, so that they take precedence over random weights.
         A branch's ``inherited`` amendments enter the lineage, so that islands which differ in them settle on one state.
-        Its ``leases`` take the place of the positions of their sources.
+        If the state has ``leases`` already, they take the place of the positions of their sources.
         """
         self.slot = slot
         self.positions = {name: position for name, position in positions.items() if position}
-        if leases is not None:
-            self._set_leases(leases)
+        if self.leases is not None:
+            self._set_leases(self.leases)
         self.origin = Origin(
             weights_digest(state.digest for state in self.states), tokens=tokens, step=progress
         )

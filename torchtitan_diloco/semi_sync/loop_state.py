@@ -19,7 +19,7 @@ from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_p
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.outage import UNMERGED_INTERVALS, UNMERGED_SHARE
-from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING, Leases
+from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps, slots_in_flight
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
@@ -62,8 +62,6 @@ class LoopState:
     """The tokens of the budget that those weights have already spent."""
     initial_amendments: tuple[Amendment, ...] = ()
     """The amendments that a branch inherits."""
-    initial_leases: Leases | None = None
-    """The samples that a branch's run has left unread, if both have elastic data."""
     taken = 0
     """Number of times the island loaded another island's state, which may have moved it back to an earlier step."""
     step_tokens = 0

@@ -113,7 +113,8 @@ def test_a_branch_with_leases_replaces_the_weights_of_an_island_that_has_begun_t
     waiting.origin = Origin(AWAITED, began=7)
     branch = founded()
     leases = Leases(0, {"a": Pool.of("a", Layout(8, 2), {"a/0": 3})})
-    branch.begin(4, 1, {"a/0": 3, "b/0": 1}, tokens=100, leases=leases)
+    branch.leases = leases
+    branch.begin(4, 1, {"a/0": 3, "b/0": 1}, tokens=100)
     for pair in ((waiting, branch), (branch, waiting)):
         combined = combine(*(state.describe() for state in pair))
         assert (combined["leases"], combined["positions"]) == (leases.description, {"b/0": 1})

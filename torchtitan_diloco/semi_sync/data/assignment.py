@@ -18,6 +18,7 @@ from torchtitan_diloco.outer.history.in_effect import mixture_at
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.outcome import Receipts
 from torchtitan_diloco.outer.samples.assignment import furthest, lasting_share, share_of
+from torchtitan_diloco.outer.samples.leases import Leases
 from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
@@ -100,6 +101,8 @@ class DataAssignment:
 
     is_leased = False
     """Whether this is a ``LeasedData``."""
+    inherited_leases: Leases | None = None
+    """The initial table of a branch, if it and its run have elastic data. Only the gateway has it."""
     has_bounded_leases = False
     """Whether a ``LeaseTerm`` shortens them. It does not in the replay of a tape from before 0.8.0."""
 

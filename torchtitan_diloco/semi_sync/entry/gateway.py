@@ -46,6 +46,7 @@ class EntryGateway:
         """Make the island's initial weights its outer state. The run replaces that state if it has a better one."""
         loop = self._loop
         self.session.adopt(self.initial_state(anchors))
+        self.session.state.leases = loop.data.inherited_leases
         weights_at = loop.setup.weights_at
         awaits_weights = weights_at and loop.setup.island not in weights_at
         self.session.state.origin = Origin(AWAITED if awaits_weights else RANDOM)
@@ -55,7 +56,7 @@ class EntryGateway:
             positions = feed.positions() if feed else batches.inherited if batches else {}
             slot = loop.clock.reached(step)
             self.session.state.begin(
-                loop.begun, slot, positions, loop.initial_tokens, loop.initial_amendments, loop.initial_leases
+                loop.begun, slot, positions, loop.initial_tokens, loop.initial_amendments
             )
 
     def accept_rollback_in_place(self, step: int) -> None:
