@@ -30,8 +30,9 @@ from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.history import lineage
 from torchtitan_diloco.outer.history.rollback import rolled_back
+from torchtitan_diloco.store import exports
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.store.exports import export_of, mark_exported
+from torchtitan_diloco.store.exports import export_of
 from torchtitan_diloco.store.milestones import MilestoneWriter, command_failure_in, list_milestones
 from torchtitan_diloco.store.rollbacks import discard_lost, milestone_snapshots, record_loss, write_request
 from torchtitan_diloco.store.scores import Scored, load_scores, one_history, save_scores
@@ -257,7 +258,7 @@ def test_a_command_that_was_given_the_file_must_leave_scores(hub, monkeypatch):
 def test_the_alert_for_missing_scores_lasts_until_the_command_is_repeated_for_their_milestone(hub, tmp_path):
     for one in hub.usable():
         export_of(one).mkdir(parents=True)
-        mark_exported(one)
+        exports.mark_exported(one)
     (hub.folder / "command.json").write_text("{}")
 
     def run(script, **options):
