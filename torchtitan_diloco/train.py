@@ -47,13 +47,14 @@ from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
 from torchtitan_diloco.island.lifecycle.watchdog import StackWriter, watched
 from torchtitan_diloco.net.reachability import await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
-from torchtitan_diloco.observe.milestone_command import HANDS_OVER, IslandPublisher, following, runs_at_island
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_publishers import HANDS_OVER, IslandPublisher, runs_at_island
 from torchtitan_diloco.observe.reading import HUB, SHORT_JOB, read_state
 from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.store.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths
-from torchtitan_diloco.store.milestones import forget_command
+from torchtitan_diloco.store.milestone_progress import forget_command
 from torchtitan_diloco.util.logs import hush_clients
 from torchtitan_diloco.util.network import interface_between_nodes
 from torchtitan_diloco.util.process import LAUNCHER_PID, die_with_parent, quick_imports

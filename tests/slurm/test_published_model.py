@@ -22,7 +22,8 @@ from torchtitan_diloco import cli
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.store.folder import step_folders, step_of
-from torchtitan_diloco.store.milestones import list_milestones, progress_in
+from torchtitan_diloco.store.milestone_progress import progress_in
+from torchtitan_diloco.store.milestones import list_milestones
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -17,12 +17,13 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED, Heartbeat, push_failure, supervise
 from torchtitan_diloco.net.tokens import fall_back_to, token_path
-from torchtitan_diloco.observe.milestone_command import SETTING, HubPublisher, following
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_publishers import SETTING, HubPublisher
 from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.events import RUN_ID
 from torchtitan_diloco.store.folder import HubPaths
 from torchtitan_diloco.store.hub_state import claim
-from torchtitan_diloco.store.milestones import forget_command
+from torchtitan_diloco.store.milestone_progress import forget_command
 from torchtitan_diloco.store.tape import read_script
 from torchtitan_diloco.util.logs import log_to_stderr, without_repeats
 from torchtitan_diloco.util.network import is_loopback, write_port

@@ -10,17 +10,17 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.net.mark_status import ask_lighthouse
-from torchtitan_diloco.observe.milestone_command import (
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_publishers import (
     SETTING,
     HubPublisher,
     IslandPublisher,
     Publisher,
-    following,
     subject_of,
 )
 from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.store.folder import MilestonesPaths
-from torchtitan_diloco.store.milestones import MilestoneCommandProgress, progress_in
+from torchtitan_diloco.store.milestone_progress import MilestoneCommandProgress, progress_in
 from torchtitan_diloco.util.process import require_program
 from torchtitan_diloco.workflows.run.signals import stop_requests
 

@@ -23,7 +23,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stored_defaults import resumed_record
 from torchtitan_diloco.errors import UserError, os_reason, unwritable
 from torchtitan_diloco.observe.chain_record import record_chain
-from torchtitan_diloco.observe.milestone_command import runs_at_island
+from torchtitan_diloco.observe.milestone_publishers import runs_at_island
 from torchtitan_diloco.observe.reading import current_step, latest_event, read_state
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.slurm import client, queue

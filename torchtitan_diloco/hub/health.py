@@ -16,12 +16,12 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.run import REMEMBERED, HubRun
 from torchtitan_diloco.hub.spool_sites import failing_mirrors
-from torchtitan_diloco.observe.milestone_command import ALERT
+from torchtitan_diloco.observe.milestone_publishers import ALERT
 from torchtitan_diloco.observe.summary.folder import load_hub_report, save_hub_report
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.store.disk_space import little_space
 from torchtitan_diloco.store.folder import HubPaths
-from torchtitan_diloco.store.milestones import command_failure_in
+from torchtitan_diloco.store.milestone_progress import command_failure_in
 from torchtitan_diloco.util.units import duration
 
 logger = logging.getLogger(__name__)

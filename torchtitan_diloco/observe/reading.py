@@ -186,6 +186,11 @@ class IslandState:
     cause: str = ""
     """`HUB` if the hub was down or refused the island, or `SHORT_JOB`. Queued job scripts act on phases, not on this."""
 
+    @property
+    def has_found_run_finished(self) -> bool:
+        """Whether the job ended without training, because the run was over. No other "done" is stored with a reason."""
+        return self.state == "done" and bool(self.reason)
+
 
 def read_state(island_folder: str | Path) -> IslandState | None:
     """The island's `state.json`, or None where there is none or it is not readable as one."""

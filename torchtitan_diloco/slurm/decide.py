@@ -18,7 +18,7 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config, load_legible, take_config_file
 from torchtitan_diloco.config.parsing.expansion import island_paths, require_expanded
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
-from torchtitan_diloco.observe.milestone_command import runs_at_island
+from torchtitan_diloco.observe.milestone_publishers import runs_at_island
 from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts, start_up_limit_s
 from torchtitan_diloco.slurm.supervisor import CRASHED, Command, Facts, JobState, Supervisor
 from torchtitan_diloco.store.events import INCARNATION

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
-from torchtitan_diloco.observe.milestone_command import Publisher
+from torchtitan_diloco.observe.milestone_publishers import Publisher
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, SHORT_JOB, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.job import GAP
 from torchtitan_diloco.slurm.publishing import publish_options, time_option
@@ -39,8 +39,8 @@ from torchtitan_diloco.store.events import (
     Trace,
 )
 from torchtitan_diloco.store.folder import MILESTONES, DumpPaths, IslandPaths, JobFile, LogPaths, island_of
-from torchtitan_diloco.store.milestones import MilestoneCommandProgress as CommandProgress
-from torchtitan_diloco.store.milestones import progress_in
+from torchtitan_diloco.store.milestone_progress import MilestoneCommandProgress as CommandProgress
+from torchtitan_diloco.store.milestone_progress import progress_in
 from torchtitan_diloco.store.pins import release_pins
 
 Command = tuple[str, ...]

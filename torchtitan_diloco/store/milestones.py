@@ -2,8 +2,7 @@
 
 ``step-N/`` is laid out like the outer part of a checkpoint (see ``outer_state``), with the anchors and the outer
 optimizer's state. Under a method without a shared anchor, it holds a whole checkpoint. ``milestone.json`` lists the files,
-and the folder gets its name once all are on the disk. Files beside the milestones record how far ``milestones.command``
-has come. Commands use this module, so it does not import torch.
+and the folder gets its name once all are on the disk. Commands use this module, so it does not import torch.
 """
 
 import json
@@ -18,14 +17,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import xxhash
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import Amendment
-from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, is_ancestor, origin_of
+from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
 from torchtitan_diloco.outer.history.lineage import State as Description
 from torchtitan_diloco.outer.history.token_marks import marks_between
 from torchtitan_diloco.outer.slots import SlotClock
@@ -35,13 +33,13 @@ from torchtitan_diloco.store.folder import (
     DISCARDED,
     MILESTONES,
     UNFINISHED,
-    MilestonesPaths,
     StepPaths,
     step_folders,
     step_name,
     step_of,
 )
 from torchtitan_diloco.store.migrations.settings import migrate_terms
+from torchtitan_diloco.store.milestone_progress import note_skipped, progress_in
 from torchtitan_diloco.util.files import sync, write_whole
 
 logger = logging.getLogger(__name__)
@@ -115,9 +113,15 @@ def read_milestone(path: Path) -> Milestone:
             if found == 1 and content["hub"]:
                 content["hub"]["spec"] = migrate_terms(content["hub"]["spec"])
             files = {name: (size, digest) for name, (size, digest) in content["files"].items()}
-            kept = content.get("tokens"), range(*content.get("marks", [0]))
             return Milestone(
-                path, content["step"], content["time"], files, content["outer"], content["hub"], *kept
+                path,
+                step=content["step"],
+                time=content["time"],
+                files=files,
+                outer=content["outer"],
+                hub=content["hub"],
+                tokens=content.get("tokens"),
+                marks=range(*content.get("marks", [0])),
             )
     except FileNotFoundError:
         raise ValueError(f"it has no {StepPaths.manifest}") from None
@@ -300,7 +304,7 @@ class MilestoneWriter:
         dropped = [one for one in found if one.step not in kept]
         waiting = [one for one in dropped if progress and one.time > progress.done]
         for one in waiting[self._keep :]:
-            _note_skipped(self.folder, one.step)
+            note_skipped(self.folder, one.step)
         for one in dropped:
             if one not in waiting[: self._keep]:
                 shutil.rmtree(set_aside(one.path), ignore_errors=True)
@@ -340,86 +344,3 @@ def link_or_copy(source: Path, target: Path) -> None:
     except OSError:
         shutil.copyfile(source, target)
         sync(target)
-
-
-class MilestoneCommandProgress(msgspec.Struct):
-    """How far ``milestones.command`` has come: the content of `MilestonesPaths.progress`.
-
-    Attributes:
-        done: The ``Milestone.time`` of the latest milestone whose command has ended.
-        failure: That command's alert.
-        begun: The steps for which a command was started, each with the ``ancestry`` of its milestone.
-    """
-
-    done: float = 0.0
-    failure: str = ""
-    begun: dict[int, dict[str, Any] | None] = {}
-
-    def discarded_steps(self, step: int, outer: Description | None) -> list[int]:
-        """Return the steps in ``begun`` that are not part of the history of the milestone of ``step``."""
-        return sorted(
-            each
-            for each, state in self.begun.items()
-            if each > step or (state and outer and not precedes(state, outer))
-        )
-
-    def succeed(self, step: int, outer: Description | None) -> None:
-        """Record that the command for a milestone has dealt with the ``discarded_steps``."""
-        for each in self.discarded_steps(step, outer):
-            del self.begun[each]
-        self.begun.setdefault(step, ancestry(outer))
-
-
-def ancestry(outer: Description | None) -> dict[str, Any] | None:
-    """Reduce an outer state's description to what shows later whether the run has kept it."""
-    if outer is None:
-        return None
-    fragments = [{"version": each["version"], "lineage": each["lineage"]} for each in outer["fragments"]]
-    kept = {key: outer[key] for key in ("slot", "rollbacks", "takeovers") if key in outer}
-    return kept | {"fragments": fragments}
-
-
-def precedes(earlier: Description, later: Description) -> bool:
-    # An amendment of a stopped run can divide the model into other fragments, whose lineages cannot be compared.
-    return len(earlier["fragments"]) != len(later["fragments"]) or is_ancestor(earlier, later)
-
-
-def progress_in(folder: Path, name: str = MilestonesPaths.progress) -> MilestoneCommandProgress | None:
-    """Return the recorded progress, or None if the file is missing or damaged."""
-    with suppress(OSError, ValueError):
-        return msgspec.json.decode((folder / name).read_bytes(), type=MilestoneCommandProgress)
-    return None
-
-
-def note_elsewhere(folder: Path, step: int, outer: Description) -> None:
-    """Record that another island runs the command for a milestone, so that `publish` here can name it if it is discarded."""
-    progress = progress_in(folder, MilestonesPaths.elsewhere) or MilestoneCommandProgress()
-    progress.succeed(step, outer)
-    with suppress(OSError):  # the record is no reason to stop training
-        write_whole(MilestonesPaths(folder).elsewhere, [msgspec.json.encode(progress)])
-
-
-def command_failure_in(folder: Path) -> str:
-    return (progress_in(folder) or MilestoneCommandProgress()).failure
-
-
-def forget_command(folder: Path) -> None:
-    """End the alert of a command that is no longer set, and let its milestones be pruned."""
-    for name in (MilestonesPaths.progress, MilestonesPaths.skipped):
-        with suppress(OSError):  # it is absent, or the next start tries again
-            (folder / name).unlink()
-
-
-def _note_skipped(folder: Path, step: int) -> None:
-    with suppress(OSError), open(MilestonesPaths(folder).skipped, "a") as file:  # it only feeds a warning
-        file.write(f"{step}\n")
-
-
-def take_skipped(folder: Path) -> list[str]:
-    """Return the steps that ``_note_skipped`` has been given since the last call."""
-    with suppress(OSError, ValueError):  # usually there is no such file
-        taken = MilestonesPaths(folder).skipped.replace(folder / f".{MilestonesPaths.skipped}")
-        steps = taken.read_text().split()
-        taken.unlink()
-        return steps
-    return []

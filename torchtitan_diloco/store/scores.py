@@ -9,7 +9,8 @@ import msgspec
 
 from torchtitan_diloco.outer.history.rollback import generation_of
 from torchtitan_diloco.store.folder import SCORES
-from torchtitan_diloco.store.milestones import Milestone, ancestry, precedes, tokens_in
+from torchtitan_diloco.store.milestone_progress import ancestry, precedes
+from torchtitan_diloco.store.milestones import Milestone, tokens_in
 from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from torchtitan_diloco.data.auditing.ledger import read_ledger
 from torchtitan_diloco.exchange.gloo import marker, membership, restart_files, start_rule, starter
 from torchtitan_diloco.exchange.gloo.marker import place_of
 from torchtitan_diloco.net.mark_status import standing_end
-from torchtitan_diloco.observe.milestone_command import IslandPublisher
+from torchtitan_diloco.observe.milestone_publishers import IslandPublisher
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.outer.description import agreed_in

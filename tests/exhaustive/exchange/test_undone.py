@@ -9,7 +9,7 @@ from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect
 from torchtitan_diloco.store.folder import MILESTONES
-from torchtitan_diloco.store.milestones import progress_in
+from torchtitan_diloco.store.milestone_progress import progress_in
 from torchtitan_diloco.store.rollbacks import milestone_snapshots, newest_request
 from torchtitan_diloco.workflows.run.rollback import LocalRollback
 

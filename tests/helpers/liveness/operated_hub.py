@@ -23,13 +23,15 @@ from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.exchange.hub_client.state_transfer import LEAST_SAVING_S, LogReader
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.hub.storage.store import discard_milestones
-from torchtitan_diloco.observe.milestone_command import HubPublisher, following
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_publishers import HubPublisher
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.budget import AgreedBudget, highest_budget
 from torchtitan_diloco.outer.history.amendments import LR_SCALE
 from torchtitan_diloco.outer.history.rollback import since
 from torchtitan_diloco.store.folder import MILESTONES
-from torchtitan_diloco.store.milestones import MilestoneCommandProgress, MilestoneWriter, progress_in
+from torchtitan_diloco.store.milestone_progress import MilestoneCommandProgress, progress_in
+from torchtitan_diloco.store.milestones import MilestoneWriter
 
 SAMPLES, MOST_EARLY = 512, 1 / 3
 """The corpus, and the share of it that may be repeated early whatever the faults. Ignoring the epochs would repeat half."""

@@ -12,7 +12,8 @@ from unittest import mock
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.errors import RunEnded
 from torchtitan_diloco.observe import milestone_command
-from torchtitan_diloco.observe.milestone_command import IslandPublisher, MilestoneCommand, following
+from torchtitan_diloco.observe.milestone_command import MilestoneCommand, following
+from torchtitan_diloco.observe.milestone_publishers import IslandPublisher
 from torchtitan_diloco.store import rollbacks
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed, write_marker
 from torchtitan_diloco.store.folder import MILESTONES

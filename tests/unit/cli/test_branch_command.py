@@ -21,7 +21,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.auditing.audit import audit_run
-from torchtitan_diloco.observe.milestone_command import _export_command
+from torchtitan_diloco.observe.milestone_programs import _export_command
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.views.completion import budget_fields, stage_fields

@@ -1,7 +1,10 @@
 """`milestones.command` runs once for each new milestone, and never holds up whoever writes them."""
 
+import errno
 import os
 import re
+import shlex
+import sys
 import time
 from contextlib import contextmanager
 from unittest import mock
@@ -10,15 +13,12 @@ import pytest
 
 from torchtitan_diloco import train
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
-from torchtitan_diloco.observe import milestone_command
-from torchtitan_diloco.observe.milestone_command import Publisher, following
+from torchtitan_diloco.observe import milestone_command, milestone_programs
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_publishers import Publisher
 from torchtitan_diloco.store.exports import export_of
-from torchtitan_diloco.store.milestones import (
-    MilestoneWriter,
-    command_failure_in,
-    list_milestones,
-    set_aside_after,
-)
+from torchtitan_diloco.store.milestone_progress import command_failure_in
+from torchtitan_diloco.store.milestones import MilestoneWriter, list_milestones, set_aside_after
 
 NOTE = 'echo "$DILOCO_MILESTONE_STEP" >> steps'
 BLOCKED = f"{NOTE}; until [ -e go ]; do sleep 0.01; done"
@@ -202,6 +202,14 @@ def test_two_processes_do_not_run_the_same_command(folder):
     assert folder.steps() == ["1"]
 
 
+def test_without_flock_a_posix_lock_is_held_through_the_export_and_the_command(folder, exports, monkeypatch):
+    monkeypatch.setattr("fcntl.flock", mock.Mock(side_effect=OSError(errno.ENOSYS, "as on Cray DVS")))
+    rival = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    log = folder.path / "command.log"
+    publish(folder, 1, script=f"{shlex.join([sys.executable, '-c', rival, str(log)])} || {NOTE}")
+    assert folder.steps() == ["1"] and "BlockingIOError" in log.read_text()
+
+
 def test_the_first_milestone_of_a_job_that_ends_at_once_is_not_forgotten(folder, monkeypatch):
     monkeypatch.setattr(milestone_command, "POLL_S", 30)
     with folder.following(NOTE):
@@ -235,7 +243,7 @@ def exports(folder, monkeypatch):
         script = '[ ! -e full ] && mkdir "$1" && echo x >> exported'
         return ["sh", "-c", script, "sh", str(export_of(milestone))]
 
-    monkeypatch.setattr(milestone_command, "_export_command", command)
+    monkeypatch.setattr(milestone_programs, "_export_command", command)
     return folder.path / "exports"
 
 

@@ -19,8 +19,9 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.hub import reports
 from torchtitan_diloco.net.reports import RemoteRun
-from torchtitan_diloco.observe import milestone_command
-from torchtitan_diloco.observe.milestone_command import HubPublisher, IslandPublisher, following
+from torchtitan_diloco.observe import milestone_command, milestone_programs
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_publishers import HubPublisher, IslandPublisher
 from torchtitan_diloco.observe.milestone_scores import ScoreKeeper
 from torchtitan_diloco.observe.score_curves import NO_CURVES, ScoreCurves
 from torchtitan_diloco.observe.score_files import MOST_BYTES, read_scores
@@ -32,7 +33,8 @@ from torchtitan_diloco.outer.history import lineage
 from torchtitan_diloco.outer.history.rollback import rolled_back
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.exports import export_of
-from torchtitan_diloco.store.milestones import MilestoneWriter, command_failure_in, list_milestones
+from torchtitan_diloco.store.milestone_progress import command_failure_in
+from torchtitan_diloco.store.milestones import MilestoneWriter, list_milestones
 from torchtitan_diloco.store.rollbacks import discard_lost, milestone_snapshots, record_loss, write_request
 from torchtitan_diloco.store.scores import Scored, load_scores, one_history, save_scores
 
@@ -247,7 +249,7 @@ def test_an_odd_value_raises_the_alert_and_keeps_the_sound_scores(hub, tmp_path)
 
 
 def test_a_command_that_was_given_the_file_must_leave_scores(hub, monkeypatch):
-    monkeypatch.setattr(milestone_command, "_export_command", lambda one: ["mkdir", str(export_of(one))])
+    monkeypatch.setattr(milestone_programs, "_export_command", lambda one: ["mkdir", str(export_of(one))])
     (hub.folder / "command.json").write_text("{}")
     with following(MilestonesConfig(export=True, command=["echo", "{scores}"]), hub) as finish:
         finish(lambda: False)

@@ -7,17 +7,13 @@ import pytest
 from harness.events import events
 from tests.unit.workflows.export.test_average import Site
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.observe.milestone_command import IslandPublisher
+from torchtitan_diloco.observe.milestone_publishers import IslandPublisher
 from torchtitan_diloco.outer.history import lineage
 from torchtitan_diloco.outer.history.lineage import Takeover
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.store.events import Trace
-from torchtitan_diloco.store.milestones import (
-    MilestoneCommandProgress,
-    MilestoneWriter,
-    ancestry,
-    list_milestones,
-)
+from torchtitan_diloco.store.milestone_progress import MilestoneCommandProgress, ancestry
+from torchtitan_diloco.store.milestones import MilestoneWriter, list_milestones
 from torchtitan_diloco.store.outer_state import write_outer
 from torchtitan_diloco.store.rollbacks import discard_lost, record_loss
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones

@@ -9,22 +9,21 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.errors import unwritable
-from torchtitan_diloco.observe.milestone_command import ALERT
+from torchtitan_diloco.observe.milestone_publishers import ALERT
 from torchtitan_diloco.observe.reading import Event, latest_event
 from torchtitan_diloco.outer.history.lineage import first_step
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths, StepPaths
+from torchtitan_diloco.store.milestone_progress import ancestry, note_elsewhere
 from torchtitan_diloco.store.milestones import (
     Content,
     Milestone,
     MilestoneWriter,
-    ancestry,
     global_tensors,
     link_or_copy,
     list_milestones,
     move_aside,
-    note_elsewhere,
     write_description,
 )
 from torchtitan_diloco.store.outer_state import parts_by_tensor

@@ -53,7 +53,7 @@ from torchtitan_diloco.net.reachability import (
     no_spool_folder,
 )
 from torchtitan_diloco.observe.callbacks import callback_errors
-from torchtitan_diloco.observe.milestone_command import SETTING, runs_at_island
+from torchtitan_diloco.observe.milestone_publishers import SETTING, runs_at_island
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.restarts import min_nodes_problem
 from torchtitan_diloco.slurm.sites.profiles import Profile, site_names

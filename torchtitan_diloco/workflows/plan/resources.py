@@ -15,7 +15,7 @@ from torchtitan_diloco.config.state_size import (
     weight_bytes,
 )
 from torchtitan_diloco.config.validation.outer_step import has_owners
-from torchtitan_diloco.observe.milestone_command import runs_at_island
+from torchtitan_diloco.observe.milestone_publishers import runs_at_island
 from torchtitan_diloco.outer import slots
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.outer.samples.leases import ELASTIC

@@ -21,7 +21,8 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.titan import require_supported
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
 from torchtitan_diloco.net.tokens import fall_back_to
-from torchtitan_diloco.observe.milestone_command import HubPublisher, following, subject_of
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_publishers import HubPublisher, subject_of
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.score_curves import ScoreCurves
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -38,7 +39,7 @@ from torchtitan_diloco.store.folder import (
     island_name,
 )
 from torchtitan_diloco.store.hub_state import set_aside
-from torchtitan_diloco.store.milestones import command_failure_in, forget_command
+from torchtitan_diloco.store.milestone_progress import command_failure_in, forget_command
 from torchtitan_diloco.store.rollbacks import requested_rollbacks
 from torchtitan_diloco.util.network import is_loopback, split_address
 from torchtitan_diloco.util.process import adopt_orphans, children_of
