@@ -26,8 +26,10 @@ from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.exchange.gloo import membership
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET, ControlServer
+from torchtitan_diloco.exchange.gloo.introduction import request_of
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import Peer
 from torchtitan_diloco.exchange.gossip.remote import _app_of
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.exchange.hub_client.spool import SpoolLink
@@ -90,7 +92,7 @@ def test_every_reader_of_a_lighthouse_is_covered():
     assert files_that_call("replica_ids") == {"net/marks.py", "net/mark_status.py", "exchange/gloo/marker.py"}
     assert files_that_call("replica_ages") == {
         "net/marks.py",
-        "exchange/gloo/membership.py",
+        "exchange/gloo/sync_replicas.py",
         "cli/lighthouse_status.py",
     }
     assert files_that_call("spelled_in") == {"net/marks.py", "net/mark_keeper.py"}
@@ -311,9 +313,9 @@ def test_no_mark_without_the_token_counts_or_displaces_another_after_a_restart(t
 @pytest.mark.torchft
 def test_no_quorum_request_counts_without_the_token(lighthouse, key):
     address, client = lighthouse
-    peer = membership.Peer(1, "b", "run", 1.0, "ready", 0, "", "", 0, 0)
-    quorum = client.quorum("island_1:b", timedelta(seconds=HANG_S), **membership._request_of(peer, key))
-    members = membership.Membership(
+    peer = Peer(1, "b", "run", 1.0, "ready", 0, "", "", 0, 0)
+    quorum = client.quorum("island_1:b", timedelta(seconds=HANG_S), **request_of(peer, key))
+    members = Membership(
         address,
         mock.Mock(island=0, run_id="run", started=1.0, incarnation="a"),
         key=KEY,

@@ -12,7 +12,7 @@ from tests.helpers.liveness.undoing import withdraw_only_loaded_requests
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.data.auditing.ledger import read_ledger
-from torchtitan_diloco.exchange.gloo import marker, membership, restart_files, start_rule, starter
+from torchtitan_diloco.exchange.gloo import marker, peers, restart_files, start_rule, starter
 from torchtitan_diloco.exchange.gloo.marker import place_of
 from torchtitan_diloco.net.mark_status import standing_end
 from torchtitan_diloco.observe.milestone_publishers import IslandPublisher
@@ -135,7 +135,7 @@ def guess_a_repetition(monkeypatch):
 
 
 def let_an_old_run_fit_any(monkeypatch):
-    monkeypatch.setattr(membership, "EARLIEST_ORIGIN", UNKNOWN_ORIGIN)
+    monkeypatch.setattr(peers, "EARLIEST_ORIGIN", UNKNOWN_ORIGIN)
     monkeypatch.setattr(marker, "EARLIEST_ORIGIN", UNKNOWN_ORIGIN)
 
 

@@ -10,18 +10,13 @@ from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.activity import Activity
 from torchtitan_diloco.exchange.gloo.control_plane import PeerLinks, must_yield, overdue_island
+from torchtitan_diloco.exchange.gloo.lighthouse_link import CONNECT_S
 from torchtitan_diloco.exchange.gloo.marker import Marker
-from torchtitan_diloco.exchange.gloo.membership import (
-    CONNECT_S,
-    Membership,
-    Note,
-    Peer,
-    of_replaced_runs,
-    replaced,
-    require_no_other_token,
-)
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import Note, Peer, of_replaced_runs, replaced
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.start_rule import REPLACED
+from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.net.tokens import RunKey
@@ -230,7 +225,7 @@ class Connection:
         self._retired = True
 
     def close(self, phase: str) -> None:
-        """Announce the departure and stop the heartbeats. ``phase`` is one of ``membership.GONE``."""
+        """Announce the departure and stop the heartbeats. ``phase`` is one of ``peers.GONE``."""
         if self.is_open:
             self.membership.update(phase=phase)
             if phase == "left":
@@ -280,7 +275,7 @@ class Connection:
 
         Until then existing members keep committing slots, but islands cannot rejoin and failures go undetected.
         """
-        lost_since = self.membership.lost_since if self.is_open else None
+        lost_since = self.membership.link.lost_since if self.is_open else None
         timeout_s = self.config.patience_s
         is_too_long = lost_since is not None and time.time() - lost_since >= timeout_s
         is_stopping = self._gave_up_at is not None
@@ -301,7 +296,7 @@ class Connection:
         """Whether the island has been stopping for so long, with a route down, that open slots will not finish in time."""
         if self._gave_up_at is None or time.monotonic() - self._gave_up_at <= SETTLE_S:
             return False
-        return self.membership.lost_since is not None or bool(self.links.silent())
+        return self.membership.link.lost_since is not None or bool(self.links.silent())
 
     def _on_stall(self, seconds: float) -> None:
         self._listener.interrupt(f"this island stalled for {seconds:.1f} s")
@@ -316,7 +311,7 @@ class Connection:
         return self._defaults
 
     def _note(self) -> Note:
-        is_offline = self.membership.is_offline
+        is_offline = self.membership.link.is_offline
         if is_offline:
             self.links.forget_silence()
         note = self.primary.note()
@@ -349,13 +344,13 @@ class Connection:
     def _on_message(self, peer: Peer) -> None:
         self.primary.on_message(peer)
         cannot_have_evicted = peer.note and peer.note.is_offline and not peer.note.is_saving
-        if cannot_have_evicted and self.membership.is_offline:
+        if cannot_have_evicted and self.membership.link.is_offline:
             self._also_offline.add(peer.island)
 
     def _may_evict(self, absent: Collection[int]) -> bool:
         """Whether the ``absent`` members cannot have evicted this island and trained on."""
         was_in_every_quorum = self.membership.gaps == self._gaps_when_complete
-        if was_in_every_quorum and not self.membership.is_offline:
+        if was_in_every_quorum and not self.membership.link.is_offline:
             return True
         # After an outage of the Lighthouse, the test above fails for all islands. The larger side then goes on.
         islands = [member.island for member in self.members()]

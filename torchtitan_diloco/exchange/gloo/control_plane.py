@@ -28,7 +28,8 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from torchtitan_diloco.errors import drop_tracebacks
-from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Peer
+from torchtitan_diloco.exchange.gloo.lighthouse_link import CONNECT_S
+from torchtitan_diloco.exchange.gloo.peers import GONE, Peer
 from torchtitan_diloco.exchange.gloo.primary import presence
 from torchtitan_diloco.exchange.peer.messages import Message, from_json, to_json
 from torchtitan_diloco.net.chunks import Chunks, Unreachable

@@ -24,8 +24,8 @@ from torchft.process_group import ManagedProcessGroup, ProcessGroupGloo, create_
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Cost, Lockstep, Unproven, first_line
-from torchtitan_diloco.exchange.gloo.membership import sync_replica_name
 from torchtitan_diloco.exchange.gloo.process_group import authenticate, group_on
+from torchtitan_diloco.exchange.gloo.sync_replicas import sync_replica_name
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.util.network import bracketed
 from torchtitan_diloco.util.runtime import time

@@ -12,7 +12,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import Peer
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
@@ -142,7 +143,7 @@ class Marker:
         store_news(self._hello.folder, news)
 
     def _fetch(self) -> list[Mark]:
-        replicas = replica_ids(self._membership.address)
+        replicas = replica_ids(self._membership.link.address)
         key = self._membership.key
         marks = marks_of_run(replicas, self._hello.run_id, key)
         unproven = unproven_marks(replicas, self._hello.run_id, key)
@@ -223,14 +224,14 @@ class Marker:
         """Mark that the island has spent the token budget, and return whether the Lighthouse knows that."""
         if self._is_needed and not self.is_ending:
             mark = replace(self._describe(self._since), is_ending=True)
-            self.is_ending = self._membership.lost_since is None and self._send(mark)
+            self.is_ending = self._membership.link.lost_since is None and self._send(mark)
         return self.is_ending or not self._is_needed
 
     def mark_end_of_data(self) -> None:
         """Mark that the island trains no more, so that no other island without data waits for it."""
         self._has_no_data = True
         self._since = self._since or time.time()
-        if self._membership.lost_since is None:
+        if self._membership.link.lost_since is None:
             self._send(self._describe(self._since))
 
     def mark_wait(self, fallback: int | None = None) -> Mark:
@@ -248,7 +249,7 @@ class Marker:
         if has_finished and not self._hello.finished:
             self.note_join()  # a command may have seen a peer's end just before this island's
         # The end is worth a try during an outage, which may be over since the last heartbeat.
-        if self._membership.lost_since is not None and (self._hello.finished or not has_finished):
+        if self._membership.link.lost_since is not None and (self._hello.finished or not has_finished):
             return
         if has_finished and self.length:
             # A later job of a finished island must not make the end seem more recent.
@@ -288,7 +289,7 @@ class Marker:
         restarts = self._membership.restarts
         self._latest_sent = max(time.time(), self._latest_sent + TICK_S)
         stamped = replace(mark, sent=self._latest_sent)
-        has_arrived = self._membership.mark(spell(self._name, stamped, self._membership.key))
+        has_arrived = self._membership.link.mark(spell(self._name, stamped, self._membership.key))
         if has_arrived:
             self._marked = mark
             self._restarts = restarts

@@ -6,7 +6,7 @@ A view is *primary*, as in Galera, if all members are running in it. Only the is
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
-from torchtitan_diloco.exchange.gloo.membership import Note, Peer
+from torchtitan_diloco.exchange.gloo.peers import Note, Peer
 from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.outer.history.membership import RUNNING, WAITING, Presence, SavedMembership

@@ -18,15 +18,10 @@ from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserErr
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
+from torchtitan_diloco.exchange.gloo.lighthouse_link import CONNECT_S
 from torchtitan_diloco.exchange.gloo.marker import Marker
-from torchtitan_diloco.exchange.gloo.membership import (
-    CONNECT_S,
-    GONE,
-    Membership,
-    Peer,
-    latest_generation,
-    other_start,
-)
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import GONE, Peer, latest_generation, other_start
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Decision
 from torchtitan_diloco.exchange.gloo.starter import Starter
@@ -223,7 +218,7 @@ class Rendezvous:
 
     def _is_founder_busy(self, peers: View) -> bool:
         """Whether the founder may still be sending its state to another island. Its own timeout bounds that."""
-        return self._membership.lost_since is None and bool(in_phase(self._others(), "founder"))
+        return self._membership.link.lost_since is None and bool(in_phase(self._others(), "founder"))
 
     def _is_member(self, peers: View) -> bool:
         return self._connection is None or self._hello.island in self._primary.known(peers).members
@@ -655,8 +650,8 @@ class Rendezvous:
                 return peers
             self._raise_if_superseded()
             why = f"islands present: {', '.join(str(p.island) for p in peers) or 'none'}"
-            if membership.lost_since is not None:
-                why += f"; lighthouse.address = {membership.address} does not answer"
+            if membership.link.lost_since is not None:
+                why += f"; lighthouse.address = {membership.link.address} does not answer"
             elif not peers:
                 why = NO_QUORUM
             goal = what if isinstance(what, str) else what(peers)

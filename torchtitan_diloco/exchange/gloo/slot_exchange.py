@@ -15,7 +15,7 @@ from torchtitan_diloco.exchange.collectives import first_line
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, WATCH_S, Outbox
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
-from torchtitan_diloco.exchange.gloo.membership import Peer
+from torchtitan_diloco.exchange.gloo.peers import Peer
 from torchtitan_diloco.exchange.peer.messages import (
     Abandon,
     Effect,

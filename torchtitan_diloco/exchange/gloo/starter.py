@@ -9,7 +9,8 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable, unwritable
 from torchtitan_diloco.exchange.gloo.marker import Marker
-from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, of_replaced_runs
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import Peer, of_replaced_runs
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.restart_files import Overtakings
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Candidate, Decision, Facts, decide
@@ -162,7 +163,7 @@ class Starter:
         try:
             marks = self._marker.read()
         except Resumable as error:
-            if self._membership.lost_since is not None:
+            if self._membership.link.lost_since is not None:
                 self._answered_at = time.monotonic()
             if time.monotonic() < self._answered_at + self._membership.hold_s:
                 self._view = None

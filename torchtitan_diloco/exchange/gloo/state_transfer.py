@@ -134,7 +134,7 @@ class Handover:
     def _look(self) -> None:
         connection = self._connection
         saved = connection.primary.saved
-        is_current = connection.membership.lost_since is None
+        is_current = connection.membership.link.lost_since is None
         present = map(presence, connection.membership.peers if is_current else ())
         # A peer that has overtaken this island's history has yet to load it.
         ready = {

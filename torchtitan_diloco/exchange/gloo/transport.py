@@ -10,7 +10,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
-from torchtitan_diloco.exchange.gloo.membership import Peer
+from torchtitan_diloco.exchange.gloo.peers import Peer
 from torchtitan_diloco.exchange.gloo.slot_exchange import SlotExchange
 from torchtitan_diloco.exchange.gloo.state_transfer import Handover, StateTransfer
 from torchtitan_diloco.exchange.transport import (

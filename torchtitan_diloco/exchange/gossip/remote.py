@@ -18,7 +18,9 @@ from starlette.routing import Route
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import HubRefusal, UserError, WrongToken, drop_tracebacks
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET
-from torchtitan_diloco.exchange.gloo.membership import GONE, Membership, Peer, require_no_other_token
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import GONE, Peer
+from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox, take
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
@@ -231,12 +233,12 @@ class DirectMailbox(HttpMailbox):
 
     def record_turn(self, turn: int) -> None:
         self._members.update(slot=turn)
-        self._members.marks_progress = True
+        self._members.progress.is_enabled = True
 
     def last_turns(self) -> dict[int, int]:
         # An island marks at most every five minutes until it leaves, so its quorum request is more recent.
         present = {peer.island: peer.slot for peer in self._members.peers if peer.slot}
-        return read_progress(self._members.address, self._run_id, self._members.key) | present
+        return read_progress(self._members.link.address, self._run_id, self._members.key) | present
 
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
         return take(self._inbox, Address(peer, self.status.member, turn, topic), wait_s)

@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from tests.helpers.access import KEY
-from torchtitan_diloco.exchange.gloo import membership
-from torchtitan_diloco.exchange.gloo.membership import Membership, Peer, newest
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import Peer, newest
+from torchtitan_diloco.exchange.gloo.quorum_filter import RestartHold
 from torchtitan_diloco.util.runtime import time
 
 
@@ -38,71 +39,63 @@ def test_of_two_starts_of_an_island_the_first_counts_unless_it_was_away(
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [100.0]
-    monkeypatch.setattr(membership.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
     return now
 
 
+BOTH = [peer(0), peer(1)]
+
+
 @pytest.fixture
-def members(clock: list[float]) -> Membership:
+def hold(clock: list[float]) -> RestartHold:
     """It has seen islands 0 and 1 in quorum 7."""
-    assert time.monotonic() == clock[0]
-    members = Membership(
-        "http://127.0.0.1:1", peer(0), heartbeat_interval_s=1.0, quorum_interval_s=1.0, on_change=lambda view: None,
-        hold_s=5.0, key=KEY,
-    )  # fmt: skip
-    assert quorum(members, 7, peer(0), peer(1))
-    members.peers = [peer(0), peer(1)]
-    return members
+    hold = RestartHold(5.0)
+    assert admits(hold, 7, *BOTH)
+    return hold
 
 
-def quorum(members: Membership, number: int, *peers: Peer) -> bool:
-    """Whether it is believed."""
-    return members._is_believed(number, frozenset(f"{p.island}:{p.incarnation}" for p in peers), list(peers))
+def admits(hold: RestartHold, number: int, *peers: Peer, outages: int = 0, view: list[Peer] = BOTH) -> bool:
+    hold.follow(number, frozenset(f"{p.island}:{p.incarnation}" for p in peers), outages)
+    return hold.admits(list(peers), view)
 
 
-@pytest.mark.torchft
-def test_a_lighthouse_that_was_there_all_the_time_is_believed(members: Membership) -> None:
-    assert quorum(members, 8, peer(0))
+def test_a_lighthouse_that_was_there_all_the_time_is_believed(hold: RestartHold) -> None:
+    assert admits(hold, 8, peer(0))
 
 
-@pytest.mark.parametrize("lost", [True, False], ids=["its absence was noticed", "it was back at once"])
-@pytest.mark.torchft
+@pytest.mark.parametrize("outages", [1, 0], ids=["its absence was noticed", "it was back at once"])
 def test_a_new_lighthouse_that_knows_only_this_island_is_not_believed_until_the_others_had_time(
-    members: Membership, clock: list[float], lost: bool
+    hold: RestartHold, clock: list[float], outages: int
 ) -> None:
-    members._was_lost = lost
-    assert not quorum(members, 1, peer(0))
+    assert not admits(hold, 1, peer(0), outages=outages)
     clock[0] += 4.9
-    assert not quorum(members, 1, peer(0))
+    assert not admits(hold, 1, peer(0), outages=outages)
     clock[0] += 0.2
-    assert quorum(members, 1, peer(0))
+    assert admits(hold, 1, peer(0), outages=outages)
+    assert hold.restarts == 1
+
+
+def test_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(hold: RestartHold) -> None:
+    assert not admits(hold, 1, peer(0), outages=1)
+    assert admits(hold, 2, peer(0), peer(1, incarnation="second"), outages=1)
+    assert admits(hold, 3, peer(0), outages=1)  # from now on it is one like any other
+
+
+def test_islands_that_had_left_are_not_waited_for(hold: RestartHold) -> None:
+    assert admits(hold, 1, peer(0), outages=1, view=[peer(0), peer(1, phase="left"), peer(2, phase="lost")])
 
 
 @pytest.mark.torchft
-def test_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(members: Membership) -> None:
-    members._was_lost = True
-    assert not quorum(members, 1, peer(0))
-    assert quorum(members, 2, peer(0), peer(1, incarnation="second"))
-    members.peers = [peer(0), peer(1, incarnation="second")]
-    assert quorum(members, 3, peer(0))  # from now on it is one like any other
-
-
-@pytest.mark.torchft
-def test_islands_that_had_left_are_not_waited_for(members: Membership) -> None:
-    members.peers = [peer(0), peer(1, phase="left"), peer(2, phase="lost")]
-    members._was_lost = True
-    assert quorum(members, 1, peer(0))
-
-
-@pytest.mark.torchft
-def test_an_epoch_that_an_island_has_left_does_not_come_again_with_it(members: Membership) -> None:
-    both = [peer(0), peer(1)]
-    first = members.next_epoch(both)
+def test_an_epoch_that_an_island_has_left_does_not_come_again_with_it() -> None:
+    members = Membership(
+        "http://127.0.0.1:1", peer(0), heartbeat_interval_s=1.0, quorum_interval_s=1.0, on_change=len, key=KEY
+    )
+    first = members.next_epoch(BOTH)
     assert first is not None and first.islands() == (0, 1)
-    assert members.next_epoch(both) is None, "nothing is new"
+    assert members.next_epoch(BOTH) is None, "nothing is new"
     alone = members.next_epoch([peer(0)])
     assert alone is not None and alone.islands() == (0,)
     assert members.next_epoch([peer(0, "joining")]) is None, "nobody is ready"
-    assert members.next_epoch(both) is None and members._me.renewals == 1, "another is asked for"
+    assert members.next_epoch(BOTH) is None and members._me.renewals == 1, "another is asked for"
     second = members.next_epoch([members._me, peer(1)])
     assert second is not None and second.islands() == (0, 1) and second.id != first.id

@@ -16,7 +16,7 @@ import torch
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import OtherDefaults, OtherRelease, Resumable, Unanswered, UserError, WrongToken
 from torchtitan_diloco.exchange.collectives import Lockstep, first_line
-from torchtitan_diloco.exchange.gloo.membership import require_no_other_token
+from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.replica import Replica
