@@ -1,12 +1,10 @@
 """Marks of the run "run", as its islands spell them and as release 1.0.0 did."""
 
-import base64
-
-import msgspec
 from msgspec.structs import replace
 
 from tests.helpers.access import KEY
-from torchtitan_diloco.net.marks import Mark, marks_of_run, name_digest, spell
+from torchtitan_diloco.net.mark_ids import encode_marks, marks_of_run, name_digest, spell
+from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.net.tokens import RunKey
 
 NAME = name_digest("run")
@@ -17,7 +15,7 @@ def signed(*marks: Mark, key: RunKey = KEY) -> str:
 
 
 def unsigned(*marks: Mark) -> str:
-    return f"mark_{NAME}_{base64.urlsafe_b64encode(msgspec.json.encode(marks)).decode()}"
+    return f"mark_{NAME}_{encode_marks(marks)}"
 
 
 def believed(*replicas: str, key: RunKey = KEY) -> list[Mark]:

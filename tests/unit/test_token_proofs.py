@@ -40,12 +40,13 @@ from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.reports import Reports
 from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.hub.workers.service import WorkerService
-from torchtitan_diloco.net import marks
+from torchtitan_diloco.net import mark_ids
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import Kind, RequestError
 from torchtitan_diloco.net.http.client import EPOCH, INCARNATION, ISLAND, RUN
 from torchtitan_diloco.net.hub_protocol import HubNote, Problem
 from torchtitan_diloco.net.inbox import Inbox
+from torchtitan_diloco.net.lighthouse_page import replica_ids
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.net.rate_limit import TokenBucket
@@ -89,13 +90,17 @@ def test_every_server_and_every_reader_of_a_spool_is_covered():
 def test_every_reader_of_a_lighthouse_is_covered():
     # `sync` uses its quorums only to form a gloo group, whose members prove the token (tests/unit/net/test_tokens.py).
     assert files_that_call(".quorum") == {"exchange/gloo/membership.py"}
-    assert files_that_call("replica_ids") == {"net/marks.py", "net/mark_status.py", "exchange/gloo/marker.py"}
+    assert files_that_call("replica_ids") == {
+        "net/mark_ids.py",
+        "net/mark_status.py",
+        "exchange/gloo/marker.py",
+    }
     assert files_that_call("replica_ages") == {
-        "net/marks.py",
+        "net/lighthouse_page.py",
         "exchange/gloo/sync_replicas.py",
         "cli/lighthouse_status.py",
     }
-    assert files_that_call("spelled_in") == {"net/marks.py", "net/mark_keeper.py"}
+    assert files_that_call("spelled_in") == {"net/mark_ids.py", "net/mark_keeper.py"}
 
 
 # ---- HTTP ----------------------------------------------------------------------------------------------------------
@@ -255,18 +260,18 @@ def without_the_token(mark, kind):
     texts = [
         unsigned(replace(mark, tag=tag)).replace("mark", kind, 1) for tag in ("", KEY.tag, public_key(KEY))
     ]
-    seen = marks.spell(NAME, Mark(0), KEY, kind).rpartition(":")[2]
+    seen = mark_ids.spell(NAME, Mark(0), KEY, kind).rpartition(":")[2]
     other_kinds = [
-        marks.spell(NAME, mark, KEY, each).replace(each, kind, 1)
-        for each in get_args(marks.Kind)
+        mark_ids.spell(NAME, mark, KEY, each).replace(each, kind, 1)
+        for each in get_args(mark_ids.Kind)
         if each != kind
     ]
     return [
         *texts,
         *(f"{text}:{signature}" for text in texts for signature in ("", seen, sign(OTHER, text))),
-        marks.spell(NAME, mark, OTHER, kind),
-        marks.spell(marks.name_digest("another run"), mark, KEY, kind).replace(
-            marks.name_digest("another run"), NAME
+        mark_ids.spell(NAME, mark, OTHER, kind),
+        mark_ids.spell(mark_ids.name_digest("another run"), mark, KEY, kind).replace(
+            mark_ids.name_digest("another run"), NAME
         ),
         *other_kinds,
     ]
@@ -288,17 +293,17 @@ def lighthouse():
     server.shutdown()
 
 
-@pytest.mark.parametrize("kind", get_args(marks.Kind))
+@pytest.mark.parametrize("kind", get_args(mark_ids.Kind))
 @pytest.mark.torchft
 def test_no_mark_counts_without_the_token(lighthouse, kind):
     address, client = lighthouse
     for replica in [
-        marks.spell(NAME, OWN, KEY, kind),
+        mark_ids.spell(NAME, OWN, KEY, kind),
         *without_the_token(AMENDING, kind),
         *without_the_token(REPLACING, kind),
     ]:
         client.heartbeat(replica)
-    read = marks.marks_of_run(marks.replica_ids(address), "run", KEY, kind)
+    read = mark_ids.marks_of_run(replica_ids(address), "run", KEY, kind)
     assert read == [replace(OWN, tag=public_key(KEY))]
 
 

@@ -29,7 +29,8 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.timeouts import join_timeout_setting
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.restarts import Heartbeat, supervise
-from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
+from torchtitan_diloco.net.lighthouse_page import NewReplicas
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.reachability import host_and_port, needs_hub
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.util.logs import log_to_stderr

@@ -14,9 +14,10 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.timeouts import commits_among_peers
 from torchtitan_diloco.config.validation.warnings import placeholder_warnings
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.net.lighthouse_page import replica_ages
+from torchtitan_diloco.net.mark_ids import marks_to_show
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import marked_reports, marks_status
-from torchtitan_diloco.net.marks import marks_to_show, replica_ages
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.status import run_status

@@ -4,31 +4,23 @@ The `lighthouse` command uses this module, so it does not import torch.
 """
 
 import logging
-import re
-import time
 from collections.abc import Iterable
 from pathlib import Path
 
-import httpx
 from msgspec.structs import replace
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError, os_reason
-from torchtitan_diloco.net.http.client import direct_client
-from torchtitan_diloco.net.marks import TICK_S, TIMEOUT_S, Mark, name_digest, signed_in, spell, spelled_in
+from torchtitan_diloco.net.mark_ids import name_digest, signed_in, spell, spelled_in
+from torchtitan_diloco.net.marks import TICK_S, Mark
 from torchtitan_diloco.net.signatures import public_key
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.store.folder import RunPaths
-from torchtitan_diloco.store.migrations.records import unsigned_marks_of_token
+from torchtitan_diloco.store.migrations.marks import ascending_times, unsigned_marks_of_token
 from torchtitan_diloco.util.files import write_whole
 
 logger = logging.getLogger(__name__)
 
-KEEP_EVERY_S = 2.0
-BYTES_PER_S = 100_000
-"""The most of the status page that is read on average. The page only grows, by a mark every five minutes."""
-
-_AGE = re.compile(rb": seen ([\d.]+)")
 _ANY_KEY = RunKey(b"")
 """Stands in for the run's token where stored marks are only shown."""
 
@@ -118,37 +110,6 @@ class MarkKeeper:
             self._is_written = True
 
 
-class NewReplicas:
-    """Reads the latest heartbeats at a Lighthouse of this machine, at a cost per hour that the run's age does not raise.
-
-    TorchFT lists every id that it has ever seen. So only the recent ones are decoded, and a long page is read less often.
-
-    Attributes:
-        pause_s: The time to wait before the next `read`.
-    """
-
-    def __init__(self, address: str) -> None:
-        self.pause_s = KEEP_EVERY_S
-        self._url = f"{address}/status"
-        self._read_at = -float("inf")
-
-    def read(self) -> list[str]:
-        """Return the ids that have sent a heartbeat since the last call, oldest first. Some may repeat."""
-        began = time.monotonic()
-        try:
-            with direct_client(timeout=TIMEOUT_S) as client:
-                page = client.get(self._url).raise_for_status().content
-        except httpx.HTTPError:
-            return []  # the next call covers this one's time too
-        oldest_s = time.monotonic() - self._read_at
-        self._read_at = began
-        self.pause_s = max(KEEP_EVERY_S, len(page) / BYTES_PER_S)
-        recent = [found for found in _AGE.finditer(page) if float(found[1]) <= oldest_s]
-        recent.sort(key=lambda found: -float(found[1]))
-        ends = (found.start() for found in recent)
-        return [page[page.rfind(b" ", 0, end) + 1 : end].decode(errors="replace") for end in ends]
-
-
 def _compact(text: str) -> list[str]:
     """Return one replica id for each run, because every id counts as a silent replica after a restart."""
     runs: dict[str, list[str]] = {}
@@ -185,11 +146,5 @@ def _signed_with(key: RunKey, unsigned: dict[str, list[Mark]]) -> list[str]:
 
 def _in_order(name: str, marks: list[Mark], key: RunKey) -> list[str]:
     """Sign marks that are in the order of their arrival, with times that keep this order."""
-    replicas = []
-    latest = 0.0
-    for mark in marks:
-        # The marks of release 0.8.0 have no time, and readers know them by that.
-        if mark.sent:
-            latest = max(mark.sent, latest + TICK_S)
-        replicas.append(spell(name, replace(mark, sent=mark.sent and latest), key))
-    return replicas
+    times = ascending_times([mark.sent for mark in marks], TICK_S)
+    return [spell(name, replace(mark, sent=sent), key) for mark, sent in zip(marks, times, strict=True)]

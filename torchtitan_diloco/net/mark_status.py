@@ -1,7 +1,7 @@
 """The state of a run as its Lighthouse's marks show it: each site, the holders of the model, the end and the amendments.
 
 The start rule and `status` both use it, and so do the commands that must learn of a rollback without a hub. Marks are given
-oldest first, as ``net.marks.marks_of_run`` returns them.
+oldest first, as ``net.mark_ids.marks_of_run`` returns them.
 """
 
 import logging
@@ -14,7 +14,9 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.net.marks import Mark, marks_of_run, replica_ids
+from torchtitan_diloco.net.lighthouse_page import replica_ids
+from torchtitan_diloco.net.mark_ids import marks_of_run
+from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.net.reachability import moved_address, needs_lighthouse
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.observe.summary.island_log import LEASE_S

@@ -21,7 +21,7 @@ from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportCo
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.connection import PauseDetector
-from torchtitan_diloco.net import marks
+from torchtitan_diloco.net import lighthouse_page
 from torchtitan_diloco.net.chunks import Unreachable
 
 GLOO = "exchange.gloo."
@@ -290,7 +290,7 @@ class GlooNetwork:
         patch(GLOO + "rendezvous", RETRY_S=2.0, LOOK_S=0.5)
         patch(GLOO + "control_plane", PROBE_S=5.0)
         page = lambda **_: nullcontext(SimpleNamespace(get=self._status_page))
-        stack.enter_context(mock.patch.object(marks, "direct_client", page))
+        stack.enter_context(mock.patch.object(lighthouse_page, "direct_client", page))
         stack.enter_context(
             mock.patch("torchft.coordination.LighthouseClient", partial(LighthouseClient, self))
         )

@@ -13,8 +13,9 @@ from harness.ports import free_port
 from tests.helpers.marks import signed
 from tests.helpers.optional_torchft import require_torchft
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.net.mark_ids import name_digest
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
-from torchtitan_diloco.net.marks import Mark, name_digest
+from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.store.events import Trace
 
 RUN = """

@@ -12,8 +12,9 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import JobConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net import mark_keeper
-from torchtitan_diloco.net.mark_keeper import MarkKeeper, NewReplicas
+from torchtitan_diloco.net import lighthouse_page
+from torchtitan_diloco.net.lighthouse_page import NewReplicas
+from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import holders_in, requests_at, rollbacks_in
 from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.net.tokens import RunKey, digest
@@ -37,7 +38,7 @@ def test_only_new_marks_are_decoded_and_a_long_page_is_read_less_often(tmp_path,
     require_torchft()
     from torchft import coordination
 
-    monkeypatch.setattr(mark_keeper, "BYTES_PER_S", 1000)
+    monkeypatch.setattr(lighthouse_page, "BYTES_PER_S", 1000)
     server = coordination.LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
     address = f"http://127.0.0.1:{server.address().rpartition(':')[2]}"
     client = coordination.LighthouseClient(address, connect_timeout=timedelta(seconds=HANG_S))
@@ -51,7 +52,7 @@ def test_only_new_marks_are_decoded_and_a_long_page_is_read_less_often(tmp_path,
         return sent
 
     try:
-        assert replicas.read() == [] and replicas.pause_s == mark_keeper.KEEP_EVERY_S
+        assert replicas.read() == [] and replicas.pause_s == lighthouse_page.KEEP_EVERY_S
         old = mark(range(100))
         keeper.keep(first := replicas.read())
         assert set(first) == old and replicas.pause_s > 10

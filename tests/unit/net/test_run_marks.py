@@ -1,5 +1,6 @@
 """Marks survive a restart of the Lighthouse, and only those of the latest run count."""
 
+import base64
 import signal
 import subprocess
 import sys
@@ -12,9 +13,30 @@ from tests.helpers.marks import NAME, believed, signed
 from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.timeouts import HANG_S, port_of, until
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.net.lighthouse_page import replica_ids
+from torchtitan_diloco.net.mark_ids import FIELDS, decode_marks, encode_marks
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
-from torchtitan_diloco.net.marks import Mark, replica_ids
+from torchtitan_diloco.net.marks import Mark
+from torchtitan_diloco.outer.history.lineage import Takeover
 from torchtitan_diloco.store.folder import RunPaths
+
+
+def test_a_row_has_every_field_in_its_released_place():
+    mark = Mark(
+        island=1, began=2, replaces=3, standing=1 << 70, term=5, holders=(6,), length=7, since=8.0, ended=9.0, place="a:/b",
+        amendments={"c": {"d": 0.5}}, tokens=10, has_left=True, sent=11.0, takeovers=(Takeover(1, (2,), 3, True),),
+        budgets=(("e", 12),), is_ending=False, tag="f", has_no_data=True, fallback=13, left_for="pause", stages={"g": 14},
+    )  # fmt: skip
+    row = (
+        '[1,2,3,1180591620717411303424,5,[6],7,8.0,9.0,"a:/b",{"c":{"d":0.5}},10,true,11.0,'
+        '[{"slot":1,"versions":[2],"term":3,"is_automatic":true,"is_overtaking":false}],'
+        '[["e",12]],false,"f",true,[],13,"pause",{"g":14}]'
+    )
+    content = lambda text: base64.urlsafe_b64encode(text.encode()).decode()
+    assert sorted(FIELDS) == sorted(Mark.__struct_fields__)
+    assert encode_marks([mark]) == content(f"[{row}]")
+    shorter_and_longer = content(f'[[1,2],{row[:-1]},"of a later release"]]')
+    assert decode_marks(shorter_and_longer) == [Mark(1, 2), mark]
 
 
 def test_each_island_keeps_its_latest_mark_of_each_kind():

@@ -21,7 +21,8 @@ from torchtitan_diloco.net import tokens
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http.client import CHALLENGE, PROOF, HubAuth, server_proof
 from torchtitan_diloco.net.inbox import Status
-from torchtitan_diloco.net.marks import Mark, marks_to_show
+from torchtitan_diloco.net.mark_ids import marks_to_show
+from torchtitan_diloco.net.marks import Mark
 from torchtitan_diloco.net.tcp_store import serve_store
 from torchtitan_diloco.net.tokens import OWNER, RunKey, TokenFile, account_digests, create_token, read_token
 from torchtitan_diloco.outer.quorum import Member

@@ -17,6 +17,8 @@ from torchtitan_diloco.exchange.gloo.peers import Peer
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent
 from torchtitan_diloco.exchange.gloo.restart_files import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
+from torchtitan_diloco.net.lighthouse_page import replica_ids
+from torchtitan_diloco.net.mark_ids import marks_of_run, name_digest, spell, unproven_marks
 from torchtitan_diloco.net.mark_status import (
     finished_islands,
     latest_marks,
@@ -25,16 +27,7 @@ from torchtitan_diloco.net.mark_status import (
     standing_end,
     with_news,
 )
-from torchtitan_diloco.net.marks import (
-    MARK_EVERY_S,
-    TICK_S,
-    Mark,
-    marks_of_run,
-    name_digest,
-    replica_ids,
-    spell,
-    unproven_marks,
-)
+from torchtitan_diloco.net.marks import MARK_EVERY_S, TICK_S, Mark
 from torchtitan_diloco.observe.chain_record import is_chain_stopped
 from torchtitan_diloco.outer.budget import Budgets, budgets_of, highest_budget
 from torchtitan_diloco.outer.history.in_effect import requests_of

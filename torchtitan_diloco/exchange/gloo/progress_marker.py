@@ -4,7 +4,8 @@ from typing import TYPE_CHECKING
 
 from torchtitan_diloco.exchange.gloo.lighthouse_link import send_heartbeat
 from torchtitan_diloco.exchange.gloo.peers import Peer
-from torchtitan_diloco.net.marks import MARK_EVERY_S, progress_mark
+from torchtitan_diloco.net.mark_ids import progress_mark
+from torchtitan_diloco.net.marks import MARK_EVERY_S
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.util.runtime import time
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.net.marks import replica_ages
+from torchtitan_diloco.net.lighthouse_page import replica_ages
 from torchtitan_diloco.net.tokens import RunKey
 
 if TYPE_CHECKING:

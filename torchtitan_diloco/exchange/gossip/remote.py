@@ -41,7 +41,8 @@ from torchtitan_diloco.net.http.server import http_server, problem, rejection
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Problem
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, Handler, InboxRoutes, key_of
-from torchtitan_diloco.net.marks import RESET_PROGRESS, read_progress
+from torchtitan_diloco.net.mark_ids import read_progress
+from torchtitan_diloco.net.marks import RESET_PROGRESS
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tokens import RunKey, is_same_proof
 from torchtitan_diloco.outer.quorum import Member

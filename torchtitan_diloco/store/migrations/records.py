@@ -1,11 +1,11 @@
-"""Derive today's fields from what earlier releases recorded: events, reports, slot records and Lighthouse marks.
+"""Derive today's fields from what earlier releases recorded: events, reports and slot records.
 
 Before 1.0, events, reports and slot records had some facts only in their sentences.
 """
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 _ABSENT_PUBLISHER = re.compile(r"island (\d+), which runs milestones\.command, was not in the run")
 
@@ -35,23 +35,6 @@ def is_planned(reason: str) -> bool:
 def absent_publisher(alerts: Iterable[str]) -> int | None:
     """Return the ``absent_publisher`` of an `alert` event, or of a report with these alerts."""
     return next((int(found[1]) for found in map(_ABSENT_PUBLISHER.match, alerts) if found), None)
-
-
-class _UnsignedMark(Protocol):
-    @property
-    def tag(self) -> str: ...
-    @property
-    def began(self) -> int: ...
-
-
-def unsigned_marks_of_token[M: _UnsignedMark](marks: Sequence[M], tags: Collection[str]) -> list[M]:
-    """Select the marks that islands of release 1.0.0 believed, if their token has one of the ``tags``.
-
-    Marks had no tag up to 0.9.0. A run that had changed its token kept the earlier marks that name its origin.
-    """
-    own = {"", *tags}
-    origins = {mark.began for mark in marks if mark.tag in own} - {0}
-    return [mark for mark in marks if mark.tag in own or mark.began in origins]
 
 
 def migrate_slot_record(stored: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -72,9 +72,9 @@ from torchtitan_diloco.island.resume_rules import (
 )
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_commands import fetch_terms
+from torchtitan_diloco.net.mark_ids import marks_of_run
 from torchtitan_diloco.net.mark_keeper import MarkKeeper
 from torchtitan_diloco.net.mark_status import requests_at
-from torchtitan_diloco.net.marks import marks_of_run
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
