@@ -61,7 +61,7 @@ def trainer(words: list[str]) -> None:
     from torchtitan_diloco.store.events import INCARNATION, Trace
 
     if "selftest" in words:
-        folder = next(word for word in words if word.startswith("--folder=")).partition("=")[2]
+        folder = next(word for word in words if word.startswith("--output=")).partition("=")[2]
         Path(folder, "report.json").write_text("{}")
         return
     config = load_config(*take_config_file(words[words.index("--job.config_file") :])).config

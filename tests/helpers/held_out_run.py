@@ -56,7 +56,7 @@ def train_in_float32(*, run: str, overrides: list[str]) -> dict[str, Any]:
 
 def export(*, run: str, to: str, form: str) -> int:
     """Return the exit code of ``export``. A case of ``tests.helpers.forked_ranks``."""
-    return cli.dispatch(["export", run, "--to", to, "--format", form])
+    return cli.dispatch(["export", run, "--output", to, "--format", form])
 
 
 def validations(run: Path) -> dict[int, float]:

@@ -65,8 +65,8 @@ class LighthouseProcess:
         port_file.unlink(missing_ok=True)
         command = [
             *self._prefix, sys.executable, "-m", "torchtitan_diloco", "lighthouse", "--bind", f"{self._host}:{self.port}",
-            "--port-file", str(port_file), "--join-timeout-ms", str(int(1000 * self._join_s)), "--quorum-tick-ms", "50",
-            "--heartbeat-timeout-ms", str(int(1000 * self._heartbeat_s)),
+            "--port-file", str(port_file), "--join-timeout-s", str(self._join_s), "--quorum-tick-s", "0.05",
+            "--heartbeat-timeout-s", str(self._heartbeat_s),
         ]  # fmt: skip
         with open(self.log, "ab") as log:
             self._process = subprocess.Popen(

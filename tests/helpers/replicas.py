@@ -63,7 +63,7 @@ class LighthouseProcess:
     def __init__(self, port: int) -> None:
         self.port = port
         self.address = f"http://127.0.0.1:{port}"
-        options = ["--join-timeout-ms", "60000", "--quorum-tick-ms", "10", "--heartbeat-timeout-ms", "3000"]
+        options = ["--join-timeout-s", "60", "--quorum-tick-s", "0.01", "--heartbeat-timeout-s", "3"]
         command = ["-m", "torchtitan_diloco", "lighthouse", "--bind", f"127.0.0.1:{port}", *options]
         self._process = subprocess.Popen([sys.executable, *command], cwd=REPO)
 

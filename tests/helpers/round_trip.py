@@ -50,7 +50,7 @@ def check_losses(file: Path, model: Path) -> None:
     """Export the finished run, and require transformers' losses before and after training."""
     run, exported = file.parent / "run", file.parent / "exported"
     assert (
-        cli.dispatch(["export", str(run), "--config", str(file), "--to", str(exported), "--format", "hf"])
+        cli.dispatch(["export", str(run), "--config", str(file), "--output", str(exported), "--format", "hf"])
         == 0
     )
     ours = [event["loss"] for event in events(run / "island-0", "validation")]

@@ -107,7 +107,7 @@ def is_marked(site: HandStarted, island: int) -> bool:
 
 
 def exported(source: Path, to: Path) -> list[float]:
-    assert cli.dispatch(["export", str(source), "--to", str(to), "--format", "safetensors"]) == 0
+    assert cli.dispatch(["export", str(source), "--output", str(to), "--format", "safetensors"]) == 0
     tensors = {name: t for file in to.glob("*.safetensors") for name, t in load_file(file).items()}
     return tensors["norm.variance"].tolist()
 

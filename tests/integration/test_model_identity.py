@@ -78,6 +78,6 @@ def test_the_hub_exports_without_a_file_and_keeps_its_model(kind, workers, corpu
         assert code != 0 and "model.rope_theta: 2000.0 here" in output and "cannot change its model" in output
         assert hub.terminate() == 0
     shutil.rmtree(tokenizer)
-    assert cli.dispatch(["export", str(folder), "--to", str(tmp_path / "hf"), "--format", "hf"]) == 0
+    assert cli.dispatch(["export", str(folder), "--output", str(tmp_path / "hf"), "--format", "hf"]) == 0
     assert json.loads((tmp_path / "hf/config.json").read_text())["rope_theta"] == 1000
     assert (tmp_path / "hf/chat_template.jinja").read_text() == "{{ ours }}"

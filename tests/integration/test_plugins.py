@@ -102,7 +102,7 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
     # This process lacks the plug-in.
     assert dispatch(["validate", str(run.path / "config.toml")]) == 2
     assert dispatch(["export", str(run.path), "--output", "exported", "--format", "safetensors"]) == 0
-    assert dispatch(["rollback", str(run.path), "--to", "30"]) == 0, capsys.readouterr()
+    assert dispatch(["rollback", str(run.path), "--step", "30"]) == 0, capsys.readouterr()
     assert dispatch(["eval", str(run.path), "--sequences", "2"]) == 0
     digests = run.common_digests()
     run = train(tmp_path, config, f"{flags} --training.steps 40", "quickstart")

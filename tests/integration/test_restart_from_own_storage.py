@@ -83,7 +83,7 @@ def until(holds: Callable[[], object], clusters: list[Cluster], within_s: float 
 def lighthouse(folder: Path) -> Iterator[tuple[str, ...]]:
     command = ["lighthouse", "--bind", "127.0.0.1:0", "--port-file", str(folder / "port")]
     server = subprocess.Popen(
-        [sys.executable, "-m", "torchtitan_diloco", *command, "--heartbeat-timeout-ms", "3000"],
+        [sys.executable, "-m", "torchtitan_diloco", *command, "--heartbeat-timeout-s", "3"],
         cwd=folder,
         env=offline(),
     )

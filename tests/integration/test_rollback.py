@@ -171,7 +171,7 @@ def test_an_http_and_a_spool_island_follow(method, way, workers, tmp_path, pool,
         assert rollback(run, "--list") == 0
         steps = [int(line.split()[0]) for line in capsys.readouterr().out.splitlines()[1:]]
         target = max(step for step in steps if step <= SPIKE)
-        assert rollback(run, "--to", target) == 0
+        assert rollback(run, "--step", target) == 0
         for job in jobs:
             job.result(HANG_S)
         assert rollback(run, "--list") == 0 and f"rolled back to step {target} on " in capsys.readouterr().out
@@ -190,7 +190,7 @@ def test_gloo_islands_follow_while_one_is_queued(fragments, overlap, tmp_path, p
     sites = [Site(tmp_path, i, settings, TransportConfig(), lighthouse) for i in range(3)]
     jobs = [pool.submit(site.job) for site in sites[:2]]
     pool.submit(sites[2].job, lambda: sites[2].step >= 34).result(HANG_S)
-    assert rollback(sites[1].folder, "--to", 16) == 0
+    assert rollback(sites[1].folder, "--step", 16) == 0
     wait_until(lambda: all(site.island.method.rollbacks for site in sites[:2]), jobs)
     sites[2].job()
     for job in jobs:
@@ -204,7 +204,7 @@ def test_a_site_that_starts_with_a_request_rolls_back_the_islands_that_train_ove
     sites = [Site(tmp_path, i, config("diloco"), TransportConfig(), lighthouse) for i in range(2)]
     job = pool.submit(sites[0].job)
     sites[1].job(lambda: sites[1].step >= 30)
-    assert rollback(sites[1].folder, "--to", 16) == 0
+    assert rollback(sites[1].folder, "--step", 16) == 0
     sites[1].job()
     job.result(HANG_S)
     check(sites, 16)
@@ -218,7 +218,7 @@ def test_over_gloo_the_discarded_history_does_not_start_without_the_rolled_back_
     ]
     job = pool.submit(sites[0].job, lambda: sites[0].island.method.rollbacks and sites[0].step >= 25)
     sites[1].job(lambda: sites[1].step >= 34)
-    assert rollback(sites[0].folder, "--to", 16) == 0
+    assert rollback(sites[0].folder, "--step", 16) == 0
     job.result(HANG_S)
     with pytest.raises(Resumable, match="for island 0, which has the run's model since the rollback"):
         sites[1].job(patience_s=2.0)
@@ -231,7 +231,7 @@ def test_a_finished_island_follows_over_gloo(tmp_path, pool, lighthouse):
     sites = [Site(tmp_path, i, config("diloco"), TransportConfig(), lighthouse) for i in range(2)]
     for job in [pool.submit(site.job) for site in sites]:
         job.result(HANG_S)
-    assert rollback(sites[0].folder, "--to", 16) == 0
+    assert rollback(sites[0].folder, "--step", 16) == 0
     for job in [pool.submit(site.job) for site in sites]:
         job.result(HANG_S)
     check(sites, 16)
@@ -256,21 +256,21 @@ def test_only_the_operator_can_roll_back_and_only_to_a_listed_step(stopped_run, 
     access = Access({name: digest(name * 8) for name in names})
     with serving(stopped_run[0], disk=MILESTONES, access=access) as server:
         for token in ((), *(("--token-file", tmp_path / name) for name in names[1:])):
-            assert rollback(server.url, "--to", 16, *token) == 2
+            assert rollback(server.url, "--step", 16, *token) == 2
             assert "give a file with the operator token" in capsys.readouterr().err
         operator = partial(rollback, server.url, "--token-file", tmp_path / "operator")
-        assert operator("--to", 17) == 2 and "can return to steps 8, 16, 24, 32" in capsys.readouterr().err
+        assert operator("--step", 17) == 2 and "can return to steps 8, 16, 24, 32" in capsys.readouterr().err
         anchor = lambda step: stopped_run[0] / "milestones" / f"step-{step}" / "anchor.0.safetensors"
         anchor(8).write_bytes(bytes(anchor(8).stat().st_size))
-        assert operator("--to", 8) == 2 and "cannot be used" in capsys.readouterr().err
+        assert operator("--step", 8) == 2 and "cannot be used" in capsys.readouterr().err
         anchor(24).unlink()
         assert operator("--list") == 0
         *targets, last = capsys.readouterr().out.splitlines()[1:]
         assert [line.split()[0] for line in targets] == ["8", "16", "32"]
         assert last == "not usable: the milestone of the hub at step 24: anchor.0.safetensors is missing"
         assert not server._hub.run.state.rollbacks
-        assert operator("--to", 16) == operator("--to", 16) == 0
-        assert operator("--to", 24) == 2 and "can return to steps 8, 16" in capsys.readouterr().err
+        assert operator("--step", 16) == operator("--step", 16) == 0
+        assert operator("--step", 24) == 2 and "can return to steps 8, 16" in capsys.readouterr().err
 
 
 @pytest.mark.ci
@@ -299,7 +299,7 @@ def test_status_takes_the_totals_from_the_hub_and_marks_a_revoked_island(stopped
     access = Access({name: digest(name * 8) for name in ("operator", "island-0")})
     expected = 1, 16 * TOKENS, ["failed", "retired"], [0]
     with serving(hub, disk=MILESTONES, access=access) as server:
-        assert rollback(server.url, "--token-file", token, "--to", 16) == 0
+        assert rollback(server.url, "--token-file", token, "--step", 16) == 0
         assert status(server.url, "--token-file", token) == expected
     assert status(hub) == expected
 
@@ -325,13 +325,13 @@ def test_a_hub_that_dies_during_a_rollback_has_either_history_whole(stopped_run,
             patch.setattr(os, name, partial(between_copies, getattr(os, name)))
         for name in ("rename", "replace", "link"):
             patch.setattr(os, name, partial(copy_before, getattr(os, name)))
-        assert rollback(server.url, "--to", 16) == 0
+        assert rollback(server.url, "--step", 16) == 0
     found = set()
     for folder in [*copies, hub]:
         with serving(folder, disk=MILESTONES) as server:
             state = server._hub.run.state
             found.add((state.slot, len(state.rollbacks)))
-            assert rollback(server.url, "--to", 16) == 0
+            assert rollback(server.url, "--step", 16) == 0
         assert sorted(path.name for path in (folder / "milestones").glob("step-*")) == ["step-16", "step-8"]
     assert found == {(4, 0), (2, 1)}
     with serving(hub, port, disk=MILESTONES):  # its journal has the discarded slots

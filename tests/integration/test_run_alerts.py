@@ -38,7 +38,7 @@ def test_a_run_whose_islands_all_diverge_fails_and_keeps_its_milestones(tmp_path
     for name, source in (("hub", ["--hub"]), ("island", ["--island", "0"])):
         assert (
             dispatch(
-                ["export", str(folder), *source, "--format", "safetensors", "--to", str(tmp_path / name)]
+                ["export", str(folder), *source, "--format", "safetensors", "--output", str(tmp_path / name)]
             )
             == 0
         )

@@ -61,7 +61,7 @@ def test_a_finished_run_returns_to_a_checkpoint_and_repeats_its_history_bit_for_
     with local_run(tmp_path, config, *options) as run:
         assert run.end(400) == 0, run.output + run.errors
     losses = [event["loss"] for event in run.events(0, "inner")]
-    assert dispatch(["rollback", str(run.path), "--to", "10"]) == 0
+    assert dispatch(["rollback", str(run.path), "--step", "10"]) == 0
     assert [one.totals.step for one in read_folders(run.path).summaries().values()] == [10, 10]
     with local_run(tmp_path, config, *options) as run:
         assert run.end(400) == 0 and "as a rollback asks" in run.output, run.output + run.errors
@@ -81,7 +81,7 @@ def test_a_training_run_goes_back_in_its_schedule_and_drops_its_moments(tmp_path
     options = (*SMALL, *ENDLESS, *KEEP_ALL, "--lr_scheduler.warmup_steps", "1000")
     with local_run(tmp_path, write_config(tmp_path, corpus), *options) as run:
         run.until_step(16, within_s=300)
-        assert dispatch(["rollback", str(run.path), "--to", "10", "--skip-data"]) == 0
+        assert dispatch(["rollback", str(run.path), "--step", "10", "--skip-data"]) == 0
         stop_after_rollback(run, (0, 1), 30)
         rewound_at = max(run.events(island, "rewind")[-1]["t"] for island in (0, 1))
     assert run.common_digests(since=rewound_at) and traces_of_ours(run.logs()) == []
@@ -133,7 +133,7 @@ def test_an_island_with_two_gateways_loads_a_milestone_whose_checkpoint_is_gone(
     )
     with local_run(tmp_path, write_config(tmp_path, corpus), *SMALL, *ENDLESS, *flags.split()) as run:
         run.until_step(22, islands=[0], within_s=300)
-        assert dispatch(["rollback", str(run.path), "--to", "10"]) == 0
+        assert dispatch(["rollback", str(run.path), "--step", "10"]) == 0
         stop_after_rollback(run, [0], 40)
     assert [event["step"] for event in after_rollback(run, 0, "inner")][:30] == list(range(11, 41))
     assert len(run.incarnations(0)) == 1 and traces_of_ours(run.logs()) == []

@@ -78,7 +78,7 @@ def test_export_writes_the_unsharded_model(run, tmp_path):
         str(run.path),
         "--island",
         "0",
-        "--to",
+        "--output",
         str(tmp_path / "model"),
         "--format",
         "safetensors",

@@ -53,7 +53,7 @@ def test_an_island_changes_jobs_while_the_other_trains(
     assert changing.steps(second)[0] > changing.reached(first) + 1  # it skipped to the hub's progress
 
     for login in logins:
-        login.slurm("drain", "--run", RUN)
+        login.slurm("drain", RUN)
     assert staying.end_of(steady) == changing.end_of(second) == ("FAILED", "75:0")
     assert staying.end_of(spare)[0] == "CANCELLED"
     ours, theirs = staying.digests(0), changing.digests(1)

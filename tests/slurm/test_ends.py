@@ -25,7 +25,7 @@ def test_a_bad_data_path_ends_the_chain_with_the_reason(login: LoginNode) -> Non
     assert run.end_of(jobs[2])[0] == "CANCELLED"
     reason = (run.island(0) / "stop").read_text()
     assert reason.count("data.sources.path: ") == 1 and "nowhere" in reason
-    said = login.slurm("status", "--run", "bad-data")
+    said = login.slurm("status", "bad-data")
     assert said.startswith("island 0: fatal, step 0 (") and "nowhere" in said
 
     # Whoever submits it again by hand is told; `slurm submit` clears the way.
@@ -65,7 +65,7 @@ def test_a_chain_is_not_used_up_while_its_folder_or_the_others_are_away(login: L
     assert run.state(0)["phase"] == "membership wait"
     assert "no Lighthouse answers there" in run.log(first)
     cluster.until(lambda: cluster.jobs() == {first: "PENDING", second: "PENDING"})
-    login.slurm("cancel", "--run", "away")
+    login.slurm("cancel", "away")
 
 
 def test_a_job_that_requeues_itself_or_is_requeued_resumes(login: LoginNode) -> None:
@@ -100,7 +100,7 @@ def test_a_node_with_a_damaged_gpu_is_left_out_by_the_jobs_that_follow(
     assert cluster.job(third)["ExcNodeList"] == node
     cluster.until(lambda: cluster.jobs()[second] == "RUNNING")
     assert cluster.job(second)["NodeList"] != node
-    login.slurm("cancel", "--run", "damaged")
+    login.slurm("cancel", "damaged")
     (login.folder / "outputs" / "bad-nodes" / node).unlink()
 
 

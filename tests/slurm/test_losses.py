@@ -66,7 +66,7 @@ def losses(tmp_path_factory: pytest.TempPathFactory, corpus) -> Iterator[Losses]
         give_up(third)
         followed(third)
         assert sorted(cluster.jobs()) == found.jobs[3:]
-        login.slurm("cancel", "--run", "lost")
+        login.slurm("cancel", "lost")
         assert run.end_of(last)[0] == run.end_of(last - 1)[0] == "CANCELLED"
         yield found
     finally:

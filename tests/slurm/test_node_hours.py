@@ -22,7 +22,7 @@ def test_the_node_hours_are_those_of_the_jobs(login):
             run.ranks()[-1].kill()
             login.cluster.until(lambda starts=starts: len(run.incarnations(0)) > starts, 180)
             run.until_step(job, run.reached(job) + 10)
-        login.slurm("drain", "--run", "billed")
+        login.slurm("drain", "billed")
         run.end_of(job)
         times = login.cluster.job(job)
         length = datetime.fromisoformat(times["EndTime"]) - datetime.fromisoformat(times["StartTime"])

@@ -96,7 +96,7 @@ def faults(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[F
         survive(lambda: cluster.power_off(cluster.nodes[1]))
         survive(lambda: rank(0).suspend())  # without a peer that could time out
         status = login(sys.executable, "-m", "torchtitan_diloco", "status", str(run.path), "--check", code=1)
-        login.slurm("drain", "--run", RUN)
+        login.slurm("drain", RUN)
         assert run.end_of(job) == ("FAILED", "75:0") and run.log(spare) == ""
         yield Faults(run, job, after_hub_wait, status)
     finally:

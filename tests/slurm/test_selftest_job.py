@@ -21,7 +21,7 @@ def set_profile(login: LoginNode, lines: str) -> None:
 
 def test_the_report_of_the_job_is_printed(login):
     set_profile(login, "gpus_per_node = 2")
-    options = ("--nodes=2", "--only=fabric,cpu", "--folder=it passes", "--optimizer.beta2=0.99")
+    options = ("--nodes=2", "--only=fabric,cpu", "--output=it passes", "--optimizer.beta2=0.99")
     printed = login(*SELFTEST, *options, timeout_s=400)
     assert "pass  fabric" in printed and "4 ranks on 2 nodes over gloo" in printed
     assert "optimizer.beta2 = 0.99" in printed
@@ -29,7 +29,7 @@ def test_the_report_of_the_job_is_printed(login):
 
 
 def test_a_job_that_cannot_start_python_fails_with_its_log(login):
-    printed = login(*SELFTEST, "--slurm.python=/missing/python", "--folder=fails", code=1)
+    printed = login(*SELFTEST, "--slurm.python=/missing/python", "--output=fails", code=1)
     assert "ended without a report" in printed and "/missing/python" in printed
 
 

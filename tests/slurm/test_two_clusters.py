@@ -110,7 +110,7 @@ def test_either_cluster_s_job_ends_and_is_followed_while_the_other_trains_on(
         assert len(alone) >= 2 and all(e["participants"] == [staying] for e in alone[1:-1]), alone
 
     for login in logins:
-        login.slurm("drain", "--run", RUN)
+        login.slurm("drain", RUN)
     for island, run in enumerate(runs):
         assert run.end_of(jobs[island][1]) == ("FAILED", "75:0")
         assert run.end_of(jobs[island][2])[0] == "CANCELLED"

@@ -32,8 +32,6 @@ class Also:
     """Annotates a field with another accepted spelling, a flag or POSITIONAL, which --help does not show."""
 
     spelling: str
-    convert: Callable[[str], str] = str
-    """Translates a value to the unit of the usual spelling. Raises ValueError."""
 
 
 def shown(metavar: str, default: str = "", *, name: str | None = None, short: str = "") -> Any:
@@ -88,10 +86,10 @@ class Argument:
         return [mark for mark in self.marks if isinstance(mark, Also)]
 
     @property
-    def spellings(self) -> dict[str, Callable[[str], str]]:
-        """Map every accepted spelling to the conversion of its value."""
-        usual = dict.fromkeys((self.spelling, *(self.marked("aliases") or ())), str)
-        return {**usual, **{other.spelling: other.convert for other in self.others}}
+    def spellings(self) -> list[str]:
+        """Every accepted spelling, with the usual one first."""
+        aliases = self.marked("aliases") or ()
+        return [self.spelling, *aliases, *(other.spelling for other in self.others)]
 
     @property
     def default(self) -> Any:
@@ -236,10 +234,6 @@ def _respell(argv: Sequence[str], arguments: Sequence[Argument]) -> list[str]:
             continue
         if value is None:
             raise UserError(f"{word}: a value is missing")
-        try:
-            value = argument.spellings[spelling](value)
-        except ValueError:
-            raise UserError(f"{' '.join(written)}: give a whole number") from None
         seen = given[argument.field.name]
         for other, (text, earlier) in seen.items():
             # The last value of a repeated flag wins, but a positional argument cannot be repeated.

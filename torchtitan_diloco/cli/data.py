@@ -17,7 +17,6 @@ import tyro
 
 from torchtitan_diloco.cli.arguments import (
     ISLAND_ID,
-    Also,
     Parser,
     shown,
     shown_as_output,
@@ -331,7 +330,7 @@ class Push:
     """The folders or files to copy. A token file, or a quoted pattern of them, is copied with its index."""
     site: Annotated[str, shown("SITE")]
     """Name of the cluster's site profile."""
-    to: Annotated[str, shown_as_output("FOLDER"), Also("--to")]
+    to: Annotated[str, shown_as_output("FOLDER")]
     """Absolute path of the destination folder on the cluster. Each PATH keeps its name below that folder."""
     host: Annotated[tuple[str, ...], shown("[USER@]HOST...", "those of the site profile")] = ()
     """The cluster's hosts that receive the copy."""
@@ -386,7 +385,7 @@ class Verify:
     """A prepared corpus, or token files: one file, a folder or a quoted pattern. With --site, any folder or file."""
     site: Annotated[str | None, shown("SITE", "compare with the manifest")] = None
     """Compare with the copy on the cluster that has this site profile."""
-    to: Annotated[str, shown_as_output("FOLDER", "none"), Also("--to")] = ""
+    to: Annotated[str, shown_as_output("FOLDER", "none")] = ""
     """With --site, the destination folder that was given to `data push`. Nothing is written there."""
     host: Annotated[tuple[str, ...], shown("[USER@]HOST...", "those of the site profile")] = ()
     """With --site, the cluster's hosts that read the copy."""

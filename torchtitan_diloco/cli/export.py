@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import tyro
 
-from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, shown, shown_as_output
+from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown, shown_as_output
 from torchtitan_diloco.cli.sources import is_run_file, run_folders
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -40,7 +40,7 @@ class Export:
 
     run: Annotated[Path, tyro.conf.Positional, shown("RUN")]
     """The run's folder or TOML file, the folder of its hub, or the folder of one milestone."""
-    to: Annotated[Path, shown_as_output("FOLDER"), Also("--to")]
+    to: Annotated[Path, shown_as_output("FOLDER")]
     """The folder to create. It appears only when the export is complete."""
     format: Annotated[
         Literal["dcp", "hf", "safetensors"] | None,

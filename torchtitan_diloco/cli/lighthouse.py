@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.cli.arguments import Also, Parser, arguments_of, shown
+from torchtitan_diloco.cli.arguments import Parser, arguments_of, shown
 from torchtitan_diloco.cli.hub_serve import require_receivers
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import Resolved, load_config
@@ -62,10 +62,6 @@ def _milliseconds(words: list[str]) -> int:
     return round(milliseconds)
 
 
-def _seconds(milliseconds: str) -> str:
-    return str(int(milliseconds) / 1000)
-
-
 Milliseconds = Annotated[
     int,
     tyro.constructors.PrimitiveConstructorSpec(
@@ -96,17 +92,11 @@ class LighthouseOptions:
     """
     min_replicas: Annotated[int, shown("N")] = 1
     """Number of islands that a quorum needs."""
-    join_timeout_ms: Annotated[
-        Milliseconds, shown("SECONDS", name="join-timeout-s"), Also("--join-timeout-ms", _seconds)
-    ] = 1000
+    join_timeout_ms: Annotated[Milliseconds, shown("SECONDS", name="join-timeout-s")] = 1000
     """How long a quorum waits for islands that send heartbeats but have not yet requested the quorum."""
-    quorum_tick_ms: Annotated[
-        Milliseconds, shown("SECONDS", name="quorum-tick-s"), Also("--quorum-tick-ms", _seconds)
-    ] = 100
+    quorum_tick_ms: Annotated[Milliseconds, shown("SECONDS", name="quorum-tick-s")] = 100
     """Time between two checks for a quorum."""
-    heartbeat_timeout_ms: Annotated[
-        Milliseconds, shown("SECONDS", name="heartbeat-timeout-s"), Also("--heartbeat-timeout-ms", _seconds)
-    ] = 5000
+    heartbeat_timeout_ms: Annotated[Milliseconds, shown("SECONDS", name="heartbeat-timeout-s")] = 5000
     """Time without a heartbeat after which an island is evicted."""
     port_file: Annotated[Path | None, shown("PATH", "no file")] = None
     """Write the server's port to this file once it listens."""
@@ -156,7 +146,7 @@ def resolve(argv: Sequence[str]) -> tuple[LighthouseOptions, RunConfig, list[str
         )
     require_expanded(run.config, ("alerts.webhook_file", "alerts.ping_file"))
     flags = {word.partition("=")[0].replace("_", "-") for word in argv if word.startswith("--")}
-    given = {each.field.name for each in arguments_of(LighthouseOptions) if flags & each.spellings.keys()}
+    given = {each.field.name for each in arguments_of(LighthouseOptions) if each.spelling in flags}
     return _with_file(options, run, given), run.config, overrides
 
 
@@ -197,8 +187,12 @@ def _supervise(options: LighthouseOptions, config: RunConfig, overrides: Sequenc
     start = [sys.executable, "-m", "torchtitan_diloco", "lighthouse"]
     if options.file:
         start += [str(options.file.absolute()), *overrides]
-    for name in ("min_replicas", "join_timeout_ms", "quorum_tick_ms", "heartbeat_timeout_ms"):
-        start.append(f"--{name.replace('_', '-')}={getattr(options, name)}")
+    start += [
+        f"--min-replicas={options.min_replicas}",
+        f"--join-timeout-s={options.join_timeout_ms / 1000}",
+        f"--quorum-tick-s={options.quorum_tick_ms / 1000}",
+        f"--heartbeat-timeout-s={options.heartbeat_timeout_ms / 1000}",
+    ]
 
     def command(last_port: int) -> list[str]:
         """After a crash, the Lighthouse keeps a port that was chosen for it."""

@@ -202,7 +202,7 @@ def _other_spellings(all_entries: Sequence[Entry]) -> Iterator[tuple[str, ...]]:
                 commands.setdefault((row.syntax, other), []).append(_link(entry.name))
     for (syntax, other), links in commands.items():
         spelling = "the value alone, after `RUN`" if other == POSITIONAL else f"`{other}`"
-        yield f"`{syntax}`", spelling + ", in milliseconds" * other.endswith("-ms"), ", ".join(links)
+        yield f"`{syntax}`", spelling, ", ".join(links)
 
 
 def _link(name: str) -> str:

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import tyro
 
-from torchtitan_diloco.cli.arguments import Also, Parser, shown
+from torchtitan_diloco.cli.arguments import Parser, shown
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.cli.stdio import warn
 from torchtitan_diloco.errors import UserError
@@ -42,7 +42,7 @@ class RollbackOptions(SourceOptions):
     """
     token_file: Annotated[Path | None, shown("FILE", "the account's token")] = None
     """File that holds the hub's operator token. It is not needed if RUN is the TOML file in the hub's folder."""
-    to: Annotated[int | None, shown("STEP", "none", name="step"), Also("--to")] = None
+    to: Annotated[int | None, shown("STEP", "none", name="step")] = None
     """The step to return to. Give either this or --list."""
     list: bool = False
     """Show the steps that the run can return to, each with its latest held-out loss, and the earlier rollbacks."""

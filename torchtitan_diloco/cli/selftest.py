@@ -41,6 +41,9 @@ from torchtitan_diloco.workflows.run.signals import interruptible
 WALLTIME = "00:30:00"
 ON_ONE_NODE = ",".join(name for name in CHECKS if name != FABRIC)
 
+_IN_QUEUED_JOBS = Also("--folder")
+"""The self-test jobs that release 1.0.0 has queued pass this instead of --output."""
+
 
 @dataclass(kw_only=True, slots=True)
 class Selftest:
@@ -62,9 +65,7 @@ class Selftest:
     """The island of FILE whose settings apply."""
     only: Annotated[str, shown("CHECK,...")] = ON_ONE_NODE
     """The checks to run, separated by commas. With --site, the default also includes "fabric"."""
-    folder: Annotated[Path | None, shown_as_output("FOLDER", "outputs/selftest-TIME"), Also("--folder")] = (
-        None
-    )
+    folder: Annotated[Path | None, shown_as_output("FOLDER", "outputs/selftest-TIME"), _IN_QUEUED_JOBS] = None
     """A new or empty folder for the runs, the logs and report.json."""
     timeout: Annotated[float, shown("SECONDS")] = 600.0
     """Time to wait for each run."""

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
+from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.cli.stdio import print_findings, warn
 from torchtitan_diloco.config.branches import with_cooldown
@@ -78,7 +78,7 @@ class Submit:
 class OfRun:
     """Options that select a run and its islands."""
 
-    run: Annotated[str, tyro.conf.Positional, shown("RUN"), Also("--run")]
+    run: Annotated[str, tyro.conf.Positional, shown("RUN")]
     """The run's folder or TOML file. For a run below ./outputs, its job.name is enough."""
     island: Annotated[int | None, shown("N", "all islands on this cluster"), ISLAND_ID] = None
     """Limit the command to this island."""

@@ -140,7 +140,7 @@ def test_sharded_weights_pass_through_the_hugging_face_format(suite: Suite) -> N
     options = ALONE | {"model.n_kv_heads": 1}
     trained = one_island(suite, "exported", options).run()
     exported = suite.workspace / "hf"
-    command(trained, "export", f"--to={exported}", "--format=hf")
+    command(trained, "export", f"--output={exported}", "--format=hf")
     for key in ("initial_load_in_hf", "last_save_in_hf", "last_save_model_only"):
         options[f"checkpoint.{key}"] = True
     options |= {"checkpoint.initial_load_path": exported, "optimizer.lr": 1e-30, "training.steps": 2}

@@ -24,7 +24,7 @@ def file(tmp_path):
         ("--lighthouse.address=", "127.0.0.1:29510", 60_000, 60_000),
         ("--semi_sync.method sync --transport.exchange_timeout_s 80", PLACE, 60_000, 80_000),
         # A flag also wins if it has its default value.
-        ("--bind 127.0.0.1:29510 --join_timeout_ms=1000", "127.0.0.1:29510", 60_000, 1000),
+        ("--bind 127.0.0.1:29510 --join_timeout_s=1", "127.0.0.1:29510", 60_000, 1000),
         ("--heartbeat-timeout-s 5", PLACE, 5000, 5000),
     ],
 )

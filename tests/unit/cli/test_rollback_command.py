@@ -72,16 +72,16 @@ def listed(run, capsys):
 
 def test_the_list_counts_the_runs_steps_and_drops_the_discarded_ones(run, capsys):
     assert [line.split()[0] for line in listed(run, capsys)] == ["4", "4", "8", "8", "12", "16"]
-    assert rollback(run, "--to", 4) == 0
+    assert rollback(run, "--step", 4) == 0
     *targets, last = listed(run, capsys)
     assert targets == ["4 1 100 9.0000 checkpoint of island 0", "4 1 100 9.0000 checkpoint of island 1"]
     assert last.startswith("rolled back to step 4 on ")
-    assert rollback(run, "--to", 8) == 2 and "can return to steps 4" in capsys.readouterr().err
+    assert rollback(run, "--step", 8) == 2 and "can return to steps 4" in capsys.readouterr().err
 
 
 def test_status_and_export_describe_the_surviving_history_before_any_island_follows(run):
     assert read_folders(run).summaries()[0].budget == (400, 400)
-    assert rollback(run, "--to", 8) == 0 and has_pending_request(run / "island-0")
+    assert rollback(run, "--step", 8) == 0 and has_pending_request(run / "island-0")
     summary = read_folders(run).summaries()[0]
     assert (summary.totals.step, summary.loss, summary.held_out.last().step) == (8, 8.0, 8)
     assert summary.budget is None  # these states record no budget
@@ -94,17 +94,17 @@ def test_it_withdraws_only_the_requests_that_the_run_has_seen(run):
         for name in (seen, waiting):
             ask(island, name, {LR_SCALE: 5})
     note_offered(run, [seen], generation=0)
-    assert rollback(run, "--to", 8) == 0
+    assert rollback(run, "--step", 8) == 0
     assert [list(asked(island)) for island in run.glob("island-*")] == 2 * [[waiting]]
 
 
 def test_a_request_after_the_rollback_stands_although_the_discarded_history_has_seen_it(run):
-    assert rollback(run, "--to", 8) == 0
+    assert rollback(run, "--step", 8) == 0
     name = new_request_id()
     ask(run / "island-0", name, {LR_SCALE: 0.5})
     note_offered(run, [name], generation=0)
     assert not withdraw_undone(run / "island-0", newest_request(run).rollbacks, ())
-    assert rollback(run, "--to", 4) == 0 and not asked(run / "island-0")
+    assert rollback(run, "--step", 4) == 0 and not asked(run / "island-0")
 
 
 def test_the_list_and_export_leave_out_what_another_site_has_discarded(run, capsys):
@@ -113,12 +113,12 @@ def test_the_list_and_export_leave_out_what_another_site_has_discarded(run, caps
     assert [line.split()[0] for line in targets] == ["4", "4", "8", "8"]
     assert last.startswith("rolled back to step 8")
     assert newest(run, RunConfig(), None, None).outer["outer"]["slot"] == 2
-    assert rollback(run, "--to", 4) == 0 and newest_request(run).rollbacks[-1].generation > 2 * 10**9
+    assert rollback(run, "--step", 4) == 0 and newest_request(run).rollbacks[-1].generation > 2 * 10**9
 
 
 def test_a_repeated_request_keeps_what_the_first_one_skips(run):
     for _ in range(2):
-        assert rollback(run, "--to", 8, "--skip-data") == 0
+        assert rollback(run, "--step", 8, "--skip-data") == 0
         discard(run / "island-0" / "checkpoint", newest_request(run).rollbacks)
     state = after(4)
     assert RollbackRequests(run / "island-0").load(state)
@@ -131,8 +131,8 @@ def test_a_damaged_checkpoint_is_passed_over_and_a_damaged_request_is_reported(r
     anchor = lambda island, step: run / f"island-{island}/checkpoint/step-{step}/anchor.0.safetensors"
     for step in (8, 12):
         anchor(0, step).write_bytes(b"")
-    assert rollback(run, "--to", 12) == 2 and "damaged" in capsys.readouterr().err
-    assert rollback(run, "--to", 8) == 0
+    assert rollback(run, "--step", 12) == 2 and "damaged" in capsys.readouterr().err
+    assert rollback(run, "--step", 8) == 0
     assert (newest_request(run).path / "anchor.0.safetensors").samefile(anchor(1, 16))
     anchor(1, 16).write_bytes(b"")
     with pytest.raises(UserError, match="remove that folder and repeat"):
@@ -147,7 +147,7 @@ def test_a_snapshot_without_its_files_is_not_offered(run, capsys, damage):
     *targets, last = listed(run, capsys)
     assert [line.split()[0] for line in targets] == ["4", "4", "8", "8", "16"]
     assert last.startswith("not usable: the checkpoint of island 0 at step 12: anchor.0.safetensors")
-    assert rollback(run, "--to", 12) == 2 and "can return to steps 4, 8, 16" in capsys.readouterr().err
+    assert rollback(run, "--step", 12) == 2 and "can return to steps 4, 8, 16" in capsys.readouterr().err
 
 
 def test_the_list_weighs_the_fragments_by_size_as_status_does():
@@ -170,7 +170,7 @@ def test_a_kill_at_any_write_leaves_the_whole_request_or_none(run, monkeypatch):
 
     for name in ("mkdir", "link", "replace", "rename", "fsync"):
         monkeypatch.setattr(os, name, partial(look_before, getattr(os, name)))
-    assert rollback(run, "--to", 8) == 0
+    assert rollback(run, "--step", 8) == 0
     assert set(seen) == {None, True}
 
 
@@ -184,7 +184,7 @@ def test_load_step_on_every_island_rolls_back_once(run):
 @pytest.mark.parametrize("method", ["gossip", "sync", "none"])
 def test_methods_without_a_shared_outer_state_are_refused_by_name(method, tmp_path, capsys):
     train(tmp_path, 0, 2, method=method)
-    assert rollback(tmp_path, "--to", 4) == 2
+    assert rollback(tmp_path, "--step", 4) == 2
     error = capsys.readouterr().err
     assert (
         f'"{method}"' in error and "--checkpoint.load_step" in error and not (tmp_path / "rollbacks").exists()
@@ -195,10 +195,10 @@ def test_methods_without_a_shared_outer_state_are_refused_by_name(method, tmp_pa
     "arguments, words",
     [
         ((), "either --list"),
-        (("--list", "--to", 4), "either --list"),
+        (("--list", "--step", 4), "either --list"),
         (("--list", "--skip-data"), "either --list"),
-        (("--to", 5), "can return to steps 4, 8, 12, 16"),
-        (("--to", 4, "--token-file", "x"), "not used for a run folder"),
+        (("--step", 5), "can return to steps 4, 8, 12, 16"),
+        (("--step", 4, "--token-file", "x"), "not used for a run folder"),
     ],
 )
 def test_wrong_usage_changes_nothing(run, arguments, words, capsys):
@@ -211,7 +211,7 @@ def test_a_run_without_data_positions_cannot_skip(run, capsys):
         content = json.loads(file.read_text())
         content["outer"]["positions"] = {}
         file.write_text(json.dumps(content))
-    assert rollback(run, "--to", 8, "--skip-data") == 2 and "[[data.sources]]" in capsys.readouterr().err
+    assert rollback(run, "--step", 8, "--skip-data") == 2 and "[[data.sources]]" in capsys.readouterr().err
     assert newest_request(run) is None
 
 

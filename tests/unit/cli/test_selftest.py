@@ -40,8 +40,8 @@ def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("--island 1", "give the file"),
         ("--site lumi", "slurm.account"),
         ("--site lumo", "lumi"),
-        ("--folder .", "not empty"),
-        ("--folder notes/below", "cannot write"),
+        ("--output .", "not empty"),
+        ("--output notes/below", "cannot write"),
     ],
 )
 def test_usage_errors_leave_nothing(words: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -55,10 +55,10 @@ def test_usage_errors_leave_nothing(words: str, message: str, capsys: pytest.Cap
 def test_every_site_gets_a_valid_script(
     site: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert dispatch(["selftest", "--site", site, "--nodes=2", "--dry-run", "--folder", "it's $(here)"]) == 0
+    assert dispatch(["selftest", "--site", site, "--nodes=2", "--dry-run", "--output", "it's $(here)"]) == 0
     script = capsys.readouterr().out
     subprocess.run(["bash", "-n"], input=script, text=True, check=True)
-    assert f"--folder={tmp_path}/it's $(here)" in shlex.split(script.splitlines()[-1])
+    assert f"--output={tmp_path}/it's $(here)" in shlex.split(script.splitlines()[-1])
 
 
 def test_the_job_takes_account_and_image_from_a_run(capsys: pytest.CaptureFixture[str]) -> None:
@@ -111,7 +111,7 @@ def test_a_run_that_hangs_fails_its_check(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(selftest, "versions", lambda timeout_s: {})
-    assert dispatch(["selftest", "--only=cpu,sync-nccl", "--timeout=0.01", "--json", "--folder=out"]) == 1
+    assert dispatch(["selftest", "--only=cpu,sync-nccl", "--timeout=0.01", "--json", "--output=out"]) == 1
     report = json.loads(capsys.readouterr().out)
     assert report == json.loads(Path("out/report.json").read_text())
     assert [check["result"] for check in report["checks"]] == ["fail", "skip"]
@@ -162,7 +162,7 @@ def test_trials_and_jobs_get_the_settings_of_the_island_and_its_base(monkeypatch
     monkeypatch.setattr(selftest, "versions", lambda timeout_s: {})
     monkeypatch.setitem(checks.CHECKS, "cpu", write_files)
     Path("run.toml").write_text(OWN)
-    command = ["selftest", "run.toml", "--only=cpu", "--json", "--folder=out", "--optimizer.name=Muon"]
+    command = ["selftest", "run.toml", "--only=cpu", "--json", "--output=out", "--optimizer.name=Muon"]
     assert dispatch(command) == 2 and "its own optimizer.beta2" in capsys.readouterr().err
     assert dispatch([*command, "--island=0"]) == 0
     files = json.loads(capsys.readouterr().out)["checks"][0]["detail"].split()

@@ -1,4 +1,4 @@
-"""Every command accepts the usual spelling of an argument, and the spellings of all releases."""
+"""Every command accepts the usual spelling of an argument, and the others that its reference lists."""
 
 import re
 from dataclasses import MISSING
@@ -52,13 +52,11 @@ def options_of(line: str) -> Any:
 def test_another_spelling_means_the_same_and_must_agree(
     command: str, argument: Argument, spelling: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    line, other = (
-        line_without(command, argument),
-        words(spelling, "7000" if spelling.endswith("-ms") else "7"),
-    )
+    line = line_without(command, argument)
+    other = words(spelling, "7")
     usual = words(argument.spelling, "7")
     expected = parse([*line, *usual])
-    assert str(getattr(expected[0], argument.field.name)) in ("7", "7000")
+    assert str(getattr(expected[0], argument.field.name)) == "7"
     for given in (other, ["=".join(other)], [*other, *usual], [*usual, *other]):
         assert parse([*line, *given]) == expected
     differing = words(argument.spelling, "8")
@@ -91,16 +89,16 @@ def test_one_idea_has_one_usual_spelling() -> None:
 @pytest.mark.parametrize(
     "line, field, value",
     [
-        ("export run --to out --format hf", "to", Path("out")),
-        ("data push --host a --to /b c --site s", "paths", (Path("c"),)),
-        ("data verify a --site s --to /b", "to", "/b"),
-        ("rollback run --to -1", "to", -1),
-        ("rollback run --to 4 --to 8", "to", 8),
+        ("export run -o out --format hf", "to", Path("out")),
+        ("data push --host a --output /b c --site s", "paths", (Path("c"),)),
+        ("data verify a --site s --output /b", "to", "/b"),
+        ("rollback run --step -1", "to", -1),
+        ("rollback run --step 4 --step 8", "to", 8),
         ("selftest --folder=out", "folder", Path("out")),
-        ("slurm drain --island 1 --run x", "run", "x"),
+        ("slurm drain --island 1 x", "run", "x"),
         ("hub add --host a hub 3", "island", 3),
         ("hub revoke --island 3 hub", "folder", Path("hub")),
-        ("lighthouse --join_timeout_ms 1001", "join_timeout_ms", 1001),
+        ("lighthouse --join_timeout_s 1.001", "join_timeout_ms", 1001),
         ("lighthouse --quorum-tick-s 0.05", "quorum_tick_ms", 50),
         ("status run --check --ignore a --ignore b", "ignore", ("a", "b")),
         ("forward hub:1 --bind [::1]:7", "bind", "::1"),
@@ -116,13 +114,16 @@ def test_command_lines_are_read_as_meant(line: str, field: str, value: Any) -> N
 @pytest.mark.parametrize(
     "line",
     [
-        "rollback run --to",
+        "rollback run --step",
+        "rollback run --to 4",
+        "export run --to out --format hf",
+        "slurm drain --run x",
         "slurm status",
         "slurm status a b",
         "hub add hub",
         "hub add hub 1 2",
         "hub add hub 1 --hub.bind a",
-        "lighthouse --join-timeout-ms 1.5",
+        "lighthouse --join-timeout-ms 1000",
         "lighthouse --join-timeout-s nan",
         "lighthouse --join-timeout-s 0.0001",
         "forward hub:1 --bind localhost:7 --port 8",

@@ -48,7 +48,7 @@ def store() -> None:
     """Write ``FILES``."""
     with mock.patch.dict(os.environ, STOP_AFTER=str(formats.STOP)):
         assert [formats.launch(name, RUNS) for name in RUNS] == [75, 75]
-        assert dispatch(["rollback", "outputs/sparse", "--to", "8"]) == 0
+        assert dispatch(["rollback", "outputs/sparse", "--step", "8"]) == 0
         assert formats.launch("sparse", RUNS) == 75
     assert sweep.main(SWEEP.split(), formats.edges()) == 0
     # Timing decides whether the stop leaves progress that the next start can keep.

@@ -31,7 +31,20 @@ from torchtitan_diloco.train import import_trainer
 RELEASE = RELEASES[-1]
 API = recorded(RELEASE, "api")
 REMOVED_COMMANDS = {"syncer"}
+REMOVED_FLAGS = {
+    "data": {"--to"},
+    "export": {"--to"},
+    "rollback": {"--to"},
+    "slurm": {"--run"},
+    "lighthouse": {"--join-timeout-ms", "--quorum-tick-ms", "--heartbeat-timeout-ms"},
+}
 """The changelog gives the upgrade step for each."""
+ALWAYS_REQUIRED = {
+    ("data", "push", "--output"),
+    ("export", "", "--output"),
+    *(("slurm", subcommand, "0") for subcommand in ("status", "drain", "cancel")),
+}
+"""The record shows these as optional only because a removed flag could stand in for them."""
 CHANGED_DEFAULTS = {
     ("data", "prepare", "--bos"),
     ("data", "prepare", "--format"),
@@ -61,9 +74,9 @@ def test_flags_and_their_defaults_remain(command: str) -> None:
     current = flags(command)
     for subcommand, old in recorded(RELEASE, "commands")[command].items():
         new = current[subcommand]
-        assert old.keys() <= new.keys()
+        assert old.keys() - REMOVED_FLAGS.get(command, set()) <= new.keys()
         for flag, default in new.items():
-            if (command, subcommand, flag) in CHANGED_DEFAULTS:
+            if (command, subcommand, flag) in CHANGED_DEFAULTS | ALWAYS_REQUIRED:
                 continue
             assert old[flag] in (default, REQUIRED) if flag in old else default != REQUIRED, flag
 

@@ -303,15 +303,15 @@ def test_drain_and_cancel_end_what_waits_first(slurm: Call) -> None:
     calls = [line for line in Path("calls").read_text().splitlines() if line.startswith("scancel")]
     assert calls == ["scancel --state=PENDING 8", "scancel --batch --signal=USR2 7"]
     queue("8 run 0 PENDING", "7 run 0 RUNNING")
-    assert slurm("cancel", "--run", "run")[0] == 0
+    assert slurm("cancel", "run")[0] == 0
     assert "scancel --state=PENDING 8\nscancel 7\n" in Path("calls").read_text()
     queue("7 run 0 RUNNING")
     Path("outputs/run/island-0/logs/7.drained").unlink()  # a drained job would spare the new ones
     code, _, said = slurm("submit", "--site", "leonardo", "run.toml", "--slurm.account", "mine", "--add")
     assert code == 2 and submitted() == 0 and "is stopping" in said  # or the stop would be forgotten
-    code, _, said = slurm("cancel", "--run", "run", "--island", "4")
+    code, _, said = slurm("cancel", "run", "--island", "4")
     assert code == 2 and "--island 4: this run has only islands 0 here" in said
-    code, _, said = slurm("drain", "--run", "walk")
+    code, _, said = slurm("drain", "walk")
     assert code == 2 and "RUN walk: no job or folder of this run was found" in said
 
 
@@ -320,9 +320,7 @@ def test_status_reports_when_a_job_that_was_put_off_starts(slurm: Call) -> None:
     queue("8 run 0 PENDING")
     waiting = Path("queue")
     waiting.write_text(waiting.read_text().replace("x|N/A", "BeginTime|2026-08-20T12:00:00"))
-    assert (
-        "  job 8 PENDING, BeginTime, to start at 2026-08-20T12:00:00\n" in slurm("status", "--run", "run")[1]
-    )
+    assert "  job 8 PENDING, BeginTime, to start at 2026-08-20T12:00:00\n" in slurm("status", "run")[1]
 
 
 def test_runs_that_slurm_could_take_for_one_have_jobs_of_their_own(slurm: Call) -> None:
@@ -334,11 +332,11 @@ def test_runs_that_slurm_could_take_for_one_have_jobs_of_their_own(slurm: Call) 
     assert slurm(*arguments, "x_y")[0] == slurm(*arguments, "x y", "--job.dump_folder", "other")[0] == 0
     assert submitted() == 3
     for other in ("x_y", "other/x y"):
-        assert slurm("cancel", "--run", other)[1] == "island 0: 0 running cancelled, 0 waiting cancelled\n"
-    assert slurm("cancel", "--run", "elsewhere/x y")[0] == 2
+        assert slurm("cancel", other)[1] == "island 0: 0 running cancelled, 0 waiting cancelled\n"
+    assert slurm("cancel", "elsewhere/x y")[0] == 2
     for same in ("x y", "outputs/x y"):
         Path("queue").write_text(f"7|{name}|RUNNING|1:00|None|2026-08-20T12:00:00\n")
-        assert slurm("cancel", "--run", same)[1] == "island 0: 1 running cancelled, 0 waiting cancelled\n"
+        assert slurm("cancel", same)[1] == "island 0: 1 running cancelled, 0 waiting cancelled\n"
 
 
 def test_sites_are_listed_and_shown_with_the_origin_of_each_value(slurm: Call) -> None:

@@ -103,7 +103,7 @@ def test_the_step_can_read_and_write_the_paths_of_the_run(
     }
     assert load_site(site).site.container != "none"
 
-    for command in (["slurm", "submit"], ["selftest", "--nodes=2", f"--folder={host}/scratch/test"]):
+    for command in (["slurm", "submit"], ["selftest", "--nodes=2", f"--output={host}/scratch/test"]):
         assert dispatch([*command, "run.toml", "--site", site, "--dry-run", "--slurm.image", IMAGE]) == 0
         (tmp_path / "job.sh").write_text(capsys.readouterr().out)
         code = subprocess.run(

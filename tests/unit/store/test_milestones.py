@@ -202,7 +202,7 @@ def test_export_of_a_milestone_equals_that_of_its_checkpoint(tmp_path, method, s
             "12",
             "--format",
             "safetensors",
-            "--to",
+            "--output",
             str(tmp_path / name),
         ]
         assert cli.dispatch(command) == 0

@@ -44,7 +44,9 @@ def exchanged(run: Path) -> int:
 def exported(run: Path, step: int) -> dict[str, torch.Tensor]:
     to = run / f"export-{step}"
     assert (
-        cli.dispatch(["export", str(run), "--to", str(to), "--step", str(step), "--format", "safetensors"])
+        cli.dispatch(
+            ["export", str(run), "--output", str(to), "--step", str(step), "--format", "safetensors"]
+        )
         == 0
     )
     return {name: t for file in to.glob("*.safetensors") for name, t in load_file(file).items()}

@@ -277,7 +277,7 @@ def test_an_empty_initial_load_path_is_none(tmp_path):
 def test_a_branch_changes_the_model_only_on_request(start, trunk, tmp_path, capsys):
     origin = tmp_path / start if start == "export" else trunk / start
     if start == "export":
-        assert cli.dispatch(["export", str(trunk), "--to", str(origin), "--format", "dcp"]) == 0
+        assert cli.dispatch(["export", str(trunk), "--output", str(origin), "--format", "dcp"]) == 0
     run = write_run(tmp_path / "run")
     tokenizer = save_tokenizer(tmp_path / "tokenizer", "{{ new }}", eos_token=BOS)
     flags = *SHAPE[:2], f"--checkpoint.initial_load_path={origin}", f"--model.hf_assets_path={tokenizer}"

@@ -191,7 +191,7 @@ def test_a_rollback_to_before_the_addition_needs_neither_the_table_nor_the_files
     bring_math()
     write(12, with_stage(6))
     assert train() == ("done", 12) and consumed() == {"web": 16, "math": 8}
-    assert dispatch(["rollback", str(RUN), "--to", "4"]) == 0
+    assert dispatch(["rollback", str(RUN), "--step", "4"]) == 0
     shutil.rmtree("math")
     write(12)
     said(capsys, "validate")

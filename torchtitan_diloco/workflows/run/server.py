@@ -54,8 +54,8 @@ def server_of(config: RunConfig) -> Kind | None:
         return hub(run_folder(config))
     command = [
         *("lighthouse", "--min-replicas", "1"),
-        *("--join-timeout-ms", str(round(join_timeout_s(config) * 1000))),
-        *("--heartbeat-timeout-ms", str(round(config.lighthouse.heartbeat_timeout_s * 1000))),
+        *("--join-timeout-s", f"{join_timeout_s(config):.3f}"),
+        *("--heartbeat-timeout-s", f"{config.lighthouse.heartbeat_timeout_s:.3f}"),
     ]
     return Kind("Lighthouse", command, "--bind", "lighthouse.address")
 

@@ -70,7 +70,7 @@ class Run:
     model: str
 
     def export(self, to: Path, *options: str) -> int:
-        return cli.dispatch(["export", str(self.folder), "--to", str(to), *options])
+        return cli.dispatch(["export", str(self.folder), "--output", str(to), *options])
 
 
 def seal(checkpoint: Path, files: Files = MappingProxyType({})) -> None:

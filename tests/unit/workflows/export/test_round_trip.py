@@ -121,7 +121,7 @@ def test_experts_export_exactly_or_are_refused(tmp_path: Path, bias: str, capsys
     file.write_text("\n".join([*lines, model, "checkpoint.enable = true"]))
     with tiny.single_rank():
         train_in_float32(run=str(tmp_path), overrides=[])
-    code = cli.dispatch(f"export {tmp_path}/run --config {file} --to {tmp_path}/hf --format hf".split())
+    code = cli.dispatch(f"export {tmp_path}/run --config {file} --output {tmp_path}/hf --format hf".split())
     if bias == "true":
         assert code == 2 and "no routing bias" in capsys.readouterr().err and not (tmp_path / "hf").exists()
     else:

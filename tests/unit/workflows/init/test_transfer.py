@@ -53,7 +53,7 @@ def corpus(tmp_path: Path) -> Path:
 
 
 def push(path: Path, to: Path, *more: str) -> int:
-    return data.main(["push", str(path), "--site", "marenostrum", "--to", str(to), *more])
+    return data.main(["push", str(path), "--site", "marenostrum", "--output", str(to), *more])
 
 
 def same(one: Path, other: Path) -> bool:
@@ -90,7 +90,7 @@ def test_partial_transfers_resume_and_existing_files_stay(log: Path, corpus: Pat
 
 def test_verify_names_what_is_not_there_as_it_is_here(log: Path, corpus: Path, tmp_path: Path) -> None:
     there = tmp_path / "there"
-    arguments = ["verify", str(corpus), "--site", "leonardo", "--to", str(there)]
+    arguments = ["verify", str(corpus), "--site", "leonardo", "--output", str(there)]
     shutil.copytree(corpus, there / corpus.name)
     assert data.main(arguments) == 0
     damaged = there / corpus.name / "data-2.arrow"
@@ -132,7 +132,7 @@ def test_a_pattern_is_copied_with_its_companions_and_its_file_list(
     "more, words",
     [
         (("--host", "closed"), "Permission denied .*`ssh -p 22 closed` logs in without a prompt"),
-        (("--to", "relative"), "--output relative: give an absolute path"),
+        (("--output", "relative"), "--output relative: give an absolute path"),
         (("--site", "clariden"), "clariden names no host for transfers"),
     ],
 )
@@ -172,7 +172,7 @@ def test_a_site_receives_only_its_share_and_later_more(tmp_path: Path, log: Path
         assert push(web, there, "--share", share) == 0
         assert len(list(there.rglob("*.bin"))) == files
         assert (
-            data.main(["verify", str(web), "--share", share, "--site", "marenostrum", "--to", str(there)])
+            data.main(["verify", str(web), "--share", share, "--site", "marenostrum", "--output", str(there)])
             == 0
         )
         assert data.main(["verify", str(there / "web"), "--share", share]) == 0

@@ -40,7 +40,7 @@ def script_of(
         file = str(folder / SETTINGS)
         prepare.append(f"printf %s {shlex.quote(tiny_run(settings))} >{shlex.quote(file)} || exit 2")
         arguments = [file, *arguments]
-    command = shlex.join(["-m", "torchtitan_diloco", "selftest", f"--folder={folder}", *arguments])
+    command = shlex.join(["-m", "torchtitan_diloco", "selftest", f"--output={folder}", *arguments])
     lines = [
         *script.head(job, comments, [log], [Mount(shlex.quote(str(folder)))]),
         '[ -z "${undefined:-}" ] || exit 2',
