@@ -29,6 +29,7 @@ from torchtitan_diloco.outer.spec import MANIFEST
 from torchtitan_diloco.store import milestones
 from torchtitan_diloco.store.commit_marker import Files, read_marker
 from torchtitan_diloco.store.folder import ANY_ISLAND, ANY_STEP, RunPaths, StepPaths, island_of
+from torchtitan_diloco.store.migrations.checkpoints import key_of_lr
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.store.schedule import Schedule
 
@@ -169,11 +170,11 @@ class BranchPoint:
         return record.settings if record else {}
 
     def configured_lr(self) -> float | None:
-        """Return the run's ``optimizer.lr``. Release 0.4.0 stores it only with the optimizer's state."""
+        """Return the run's ``optimizer.lr``."""
         if recorded := self.settings().get("optimizer"):
             return float(recorded["lr"])
-        keys = sorted(key for key in self._titan_keys() if key.endswith(".initial_lr"))
-        return float(self._titan_values(keys[:1])[keys[0]]) if keys else None
+        key = key_of_lr(self._titan_keys())
+        return float(self._titan_values([key])[key]) if key else None
 
     def schedule(self) -> Schedule | None:
         """Return the run's learning-rate schedule, if it is recorded. Raises UserError."""

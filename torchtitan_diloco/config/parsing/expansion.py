@@ -21,7 +21,7 @@ from torchtitan_diloco.config.schema.fields import get, put
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.errors import ConfigError, without_secrets
 from torchtitan_diloco.errors import Finding
-from torchtitan_diloco.store.folder import RunPaths
+from torchtitan_diloco.store.migrations.paths import exists_literally
 
 DUMP_FOLDER = "job.dump_folder"
 ISLAND_OUTPUTS = (
@@ -110,7 +110,7 @@ class Expansion:
 def expand_paths(config: RunConfig) -> Expansion:
     """Expand all paths in place, including those in [[islands]] tables.
 
-    Release 0.1 took paths literally. A path that exists under its literal name is kept, so that those runs resume.
+    A path that exists under its literal name is kept, so that the run in it resumes.
     """
     result = Expansion()
 
@@ -118,7 +118,8 @@ def expand_paths(config: RunConfig) -> Expansion:
         expanded = _try_expand(path)
         if expanded == path and not isinstance(expanded, Unexpanded):
             return path
-        if _exists_literally(key, path, Path(dump_folder) / config.job.name):
+        run = Path(dump_folder) / config.job.name
+        if exists_literally(path, run, is_dump_folder=key == DUMP_FOLDER, is_in_island=key in ISLAND_OUTPUTS):
             note = Finding(
                 f'{key}: "{path}" exists under this literal name and is not expanded',
                 "move it to use the expanded path",
@@ -205,14 +206,6 @@ def _try_expand(path: str) -> str:
         kept = Unexpanded(path) if isinstance(error, Undefined) else Malformed(path)
         kept.reason = Finding.of(error)
         return kept
-
-
-def _exists_literally(key: str, path: str, run: Path) -> bool:
-    if key == DUMP_FOLDER:
-        return os.path.isdir(run)
-    if key in ISLAND_OUTPUTS:
-        return os.path.isdir(run) and bool(RunPaths(run).island_files(path))
-    return os.path.exists(path)
 
 
 def _convert_paths(config: RunConfig, convert: Callable[[str, str, str], str]) -> None:

@@ -41,17 +41,14 @@ from torchtitan_diloco.store.dcp_metadata import accept_newer_metadata, first_fa
 from torchtitan_diloco.store.disk_space import space_shortage
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths, step_name
+from torchtitan_diloco.store.migrations.checkpoints import lacks_moments
 from torchtitan_diloco.store.milestones import MilestoneWriter
 from torchtitan_diloco.store.outer_state import Allocate, OuterParts, State
 from torchtitan_diloco.titan.checkpoint.fused_weights import keep_qkv_sharded
 from torchtitan_diloco.titan.checkpoint.kept_copy import KeptCopy
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 from torchtitan_diloco.titan.checkpoint.model_check import check_resume
-from torchtitan_diloco.titan.checkpoint.optimizer_state import (
-    has_trained,
-    lacks_moments,
-    zero_moments_if_empty,
-)
+from torchtitan_diloco.titan.checkpoint.optimizer_state import has_trained, zero_moments_if_empty
 from torchtitan_diloco.titan.checkpoint.saving import Ranks, Save, Saving, VerifyingReader, hashing_writer
 from torchtitan_diloco.titan.checkpoint.selection import (
     DCP_FILE,

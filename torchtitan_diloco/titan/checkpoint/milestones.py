@@ -15,6 +15,7 @@ from torchtitan_diloco.outer.history.lineage import first_step
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths, StepPaths
+from torchtitan_diloco.store.migrations.checkpoints import recipients_of
 from torchtitan_diloco.store.milestone_progress import ancestry, note_elsewhere
 from torchtitan_diloco.store.milestones import (
     Content,
@@ -135,8 +136,7 @@ class IslandMilestones:
         """Raise an alert while the run makes milestones without the island that runs the command."""
         if self._publisher is None or (outer := description.get("outer")) is None:
             return
-        # Before release 1.0, only the outer state had the members, and only if they took turns on the shards.
-        recipients = description["own"].get("recipients", [int(island) for island in outer["members"]])
+        recipients = recipients_of(description)
         if recipients is None:  # the island from which this one has loaded the state knows
             return
         is_absent = self._publisher not in recipients

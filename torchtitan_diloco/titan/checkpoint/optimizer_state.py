@@ -1,7 +1,7 @@
 """Save and resume the inner optimizer: its state comes from the checkpoint, its hyperparameters from the configuration."""
 
 import logging
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import partial
@@ -104,8 +104,3 @@ def has_trained(optimizers: Sequence[Optimizer]) -> bool:
     states = (state for optimizer in optimizers for state in optimizer.state.values())
     moments = (value for state in states for name, value in state.items() if name != "step")
     return any(not torch.is_tensor(moment) or bool(local_shard(moment).any()) for moment in moments)
-
-
-def lacks_moments(keys: Collection[str]) -> bool:
-    """Return whether a checkpoint has an optimizer but none of its state, as 0.1.0 could write."""
-    return {key.split(".")[1] for key in keys if key.startswith("optimizer.")} == {"param_groups"}
