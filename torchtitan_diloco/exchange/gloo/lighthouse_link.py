@@ -79,8 +79,7 @@ class LighthouseLink:
     @property
     def is_offline(self) -> bool:
         """Whether the Lighthouse has had no heartbeat for so long that peers may have evicted this island."""
-        # The Lighthouse may have received the last heartbeat up to CONNECT_S before its answer arrived here.
-        return time.monotonic() - self._answered_at >= self._timeout_s - CONNECT_S
+        return time.monotonic() - self._answered_at >= self._timeout_s
 
     def mark(self, replica_id: str) -> bool:
         """Leave a mark at the Lighthouse, and return whether it has arrived."""

@@ -31,7 +31,7 @@ class Membership:
     and then calls ``on_change``, which must not block for long. Any thread may call ``update`` and ``renew``.
 
     Args:
-        hold_s: The Lighthouse's heartbeat timeout, for which doubtful quorums are ignored; see ``quorum_filter``.
+        hold_s: For how long ``quorum_filter`` ignores doubtful quorums: the heartbeat timeout, and one try to connect.
         folder_id: See ``Hello``. Without one, each incarnation is a new replica.
         on_return: Called with the outage duration when the Lighthouse recovers, before the next view.
         awake: Whether the island is running. Nothing is sent to the Lighthouse while it is stalled.
@@ -64,7 +64,11 @@ class Membership:
     ) -> None:
         replica_id = f"island_{me.island}:{folder_id or me.incarnation}"
         self.link = LighthouseLink(
-            address, replica_id, interval_s=heartbeat_interval_s, timeout_s=hold_s, on_return=on_return
+            address,
+            replica_id,
+            interval_s=heartbeat_interval_s,
+            timeout_s=hold_s - CONNECT_S,
+            on_return=on_return,
         )
         self.progress = ProgressMarker(key, me.slot)
         self.key = key
