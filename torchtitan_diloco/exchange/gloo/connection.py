@@ -406,6 +406,7 @@ class Connection:
         self._check_history(peers)
         self.known |= {p.island for p in peers if p.phase == "ready"}
         gone = {p.island for p in peers if p.phase == "left"}
+        # An island that has left drops out of the view, and stays departed until a view shows it again.
         self._departed = gone | (self._departed - {p.island for p in peers})
         if is_primary:
             self._enter_epoch(peers)

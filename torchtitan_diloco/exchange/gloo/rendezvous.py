@@ -162,6 +162,7 @@ class Rendezvous:
         joined = self._enter(state)
         self._is_first_join = False
         self._marker.note_join()
+        # Only the run's state shows which of the marked amendments have been adopted.
         self._starter.carry_amendments(state)
         return joined
 
@@ -263,6 +264,7 @@ class Rendezvous:
                 return
             # An incarnation that still answers may be shutting down.
             until = until or time.monotonic() + self._membership.hold_s
+            # With ``succeeds``, peers prefer this incarnation at once, without waiting for the other's heartbeats to lapse.
             if not self._answers(holder):
                 self._membership.update(succeeds=holder.incarnation)
             elif time.monotonic() > until:
@@ -408,6 +410,7 @@ class Rendezvous:
         def keep_waiting(peers: View) -> bool:
             if self._request_bootstrap(self._decide(state, peers, is_overdue=True)):
                 return True
+            # The wait has timed out. If an ignored island is present, the cause is more useful than the timeout.
             if self._is_first_join and (others := self._membership.other_releases):
                 raise others[0].mismatch(self._hello.island)
             if self._is_first_join and (unproven := self._membership.other_tokens):
@@ -533,6 +536,7 @@ class Rendezvous:
         if holders(peers):
             return False
         self._overdue = bool(in_phase(peers, "due"))
+        # All founders must choose the same island from their views: the most advanced, and of those the lowest.
         first = max(founders(peers), key=lambda p: (p.tokens_total, p.slot, -p.island))
         if first.island == self._hello.island:
             return True
@@ -645,6 +649,7 @@ class Rendezvous:
                 membership.changed.wait_for(lambda: ready(membership.peers), timeout=RETRY_S)
                 peers = membership.peers
                 self._raise_if_other_release_trains()
+            # The goal is tested before the stop and the deadline, so that a wait that has succeeded never fails.
             if ready(peers):
                 self._note(None)
                 return peers

@@ -163,9 +163,11 @@ class Starter:
         try:
             marks = self._marker.read()
         except Resumable as error:
+            # While the whole Lighthouse is down, the page's silence does not show that a proxy blocks it.
             if self._membership.link.lost_since is not None:
                 self._answered_at = time.monotonic()
             if time.monotonic() < self._answered_at + self._membership.hold_s:
+                # Without a view for the marks, `decide` only waits, and the next call reads again.
                 self._view = None
                 return
             # A proxy may pass only the quorum requests. The saved membership is then all that the island has.
@@ -219,6 +221,7 @@ class Starter:
         me = Candidate(hello.island, state.standing, not state.turn, self._marker.reach())
         others = [_candidate(p) for p in peers if p.phase in WAITING and p.island != hello.island]
         present = [p for p in peers if p.phase in (*RUNNING, *WAITING)]
+        # With a reach of 0, no island's coming job counts towards passing an absent island's history.
         if self._why_stopped:
             me = me._replace(reach=0)
             others = [each._replace(reach=0) for each in others]
@@ -284,6 +287,7 @@ class Starter:
         elif action is Action.FOUND and not (self._marks or self._primary.saved.islands):
             self._primary.found()
         else:
+            # The new term must exceed those that absent islands have marked, or their saved membership would win.
             self._primary.take_over(max((mark.term for mark in self._marks or ()), default=0))
         if action is Action.FOUND:
             self.name_run(state)

@@ -199,6 +199,7 @@ class SlotProtocol:
         for offer in list(self.offers.values()):
             if offer.epoch is None:
                 offer.waits += 1
+                # The first tick may come right after the abort, before a requested epoch can have arrived.
                 if offer.waits > 1:
                     effects += self._announce(offer)
             elif offer.phase in (Phase.HEADERS, Phase.BULK):
@@ -245,6 +246,7 @@ class SlotProtocol:
             return [*passed, Send(sender, Answer(message.epoch, slot, "void"))]
         if key in self.void:
             return passed
+        # A faster peer announces before this island has offered the slot or entered the epoch, so its header is kept.
         self.headers.setdefault(key, {})[sender] = message
         offer = self.offers.get(slot)
         if offer is None or offer.epoch is None:
@@ -280,6 +282,7 @@ class SlotProtocol:
         if message.digest is None:
             return self._abort(offer, message.reason)
         offer.confirms[sender.island] = message.digest
+        # In BULK, this island has no digest to compare yet. In RESOLVE, only the answers decide.
         return self._finalize(offer) if offer.phase is Phase.CONFIRM else []
 
     def _on_ask(self, sender: Member, message: Ask) -> list[Effect]:
@@ -293,6 +296,7 @@ class SlotProtocol:
         if offer is not None:  # not confirmed yet: promise never to
             effects = self._abort(offer, f"island {sender.island} lost a member")
         elif not self._is_settled(message.slot):
+            # The asker aborts on this answer, so this island must not enter the attempt later.
             self.void.add(attempt)
         return [Send(sender, self._answer(*attempt)), *effects]
 
@@ -334,6 +338,7 @@ class SlotProtocol:
     def _answer(self, slot: int, epoch: str) -> Answer:
         if slot in self.committed:
             by, value = self.committed[slot]
+            # If another attempt has committed the slot, the asker's result may come from other deltas, so it must heal.
             return Answer(epoch, slot, "committed", value) if by == epoch else Answer(epoch, slot, "behind")
         if slot in self.failed:
             return Answer(epoch, slot, "failed")
@@ -375,6 +380,7 @@ class SlotProtocol:
         epoch = self.epoch
         if epoch is None or self.me not in epoch.members:
             return []
+        # Messages name only the slot and the epoch, so a second attempt under both could take in those of the first.
         if (offer.slot, epoch.id) in self.void:
             return self._renew() if asks else []
         offer.epoch = epoch
@@ -429,6 +435,7 @@ class SlotProtocol:
 
     def _commit(self, offer: Offer, value: str) -> list[Effect]:
         assert offer.participants is not None and offer.epoch is not None
+        # The slot is committed even if this island's result differs, and peers that ask must learn the common digest.
         self.committed[offer.slot] = (offer.epoch.id, value)
         if value != offer.digest:
             reason = "this island's result differs from the committed one"

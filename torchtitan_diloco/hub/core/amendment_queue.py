@@ -99,6 +99,7 @@ class AmendmentQueue:
     ) -> dict[str, Changes]:  # fmt: skip
         """Return the changes for ``slot`` to adopt, by id, and drop the requests that do not fit the run."""
         found = {}
+        # A request that fitted when it was queued may no longer fit, since the run has moved on.
         for entry in self.pending(agreed):
             try:
                 found[entry.id] = fitted(entry.changes, spec, slot, clock, agreed, holds, merged, entry.id)

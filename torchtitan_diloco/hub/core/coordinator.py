@@ -106,6 +106,7 @@ class Hub:
             self._check_settings(hello)
         except MissingPlugin as error:  # at a worker
             raise RequestError("refused", str(error)) from None
+        # A job that has taken over its predecessor's folder need not wait until the hub misses that one's heartbeats.
         if predecessor := self.membership.predecessor(hello.member, hello.folder_id, hello.started):
             self._drop(self.membership.give_up(predecessor.island, "its next job has started"))
         entry = self.membership.take(hello.member)
@@ -250,6 +251,7 @@ class Hub:
         for entry in lost:
             self._drop(entry)
         self._advance()
+        # After a restart, the island whose file has the higher budget may just not have reconnected yet.
         if not self.is_recovering:
             self.run.withdraw_budget(entry.budget for entry in self.membership.present())
         self._prune()
@@ -382,6 +384,7 @@ class Hub:
     def fail(self, slot: OpenSlot, takers: tuple[int, ...], cause: Cause) -> None:
         """Finalize a slot without changing the anchor."""
         self._finalized(self.run.fail(slot, takers, cause, self.handshake.expected_islands()))
+        # No later commit would save a run whose last slot has failed.
         if self.run.is_done:
             self.run.save()
 

@@ -134,6 +134,7 @@ class BarrierRounds(RoundPolicy):
             entry.warming = entry.straggling = False
         if is_current and header.slot not in self._run.records:
             slot = self._run.open_slot(header.slot)
+            # A header after the selection takes no part. If the slot commits without its island, that one heals.
             if slot.participants is None:
                 slot.add_header(member, header)
         return self.outcome(member, header.slot)
@@ -145,6 +146,7 @@ class BarrierRounds(RoundPolicy):
         expected = self._run.nbytes(number)
         if nbytes not in (None, expected):
             raise RequestError("malformed", f"a payload of slot {number} has {expected} bytes, not {nbytes}")
+        # A repeated request gets the same buffer, so an interrupted upload goes on where it stopped.
         if member not in slot.uploads:
             slot.uploads[member] = self._run.backend.upload("payload", slot.fragment, expected, member)
         return slot.uploads[member]
@@ -160,6 +162,7 @@ class BarrierRounds(RoundPolicy):
             return Withdrawn().to_json()
         if number < self._state.slot:
             return Behind("the run is past the slot").to_json()
+        # Open slots are not saved, so after a restart of the hub this answer makes the island send its header again.
         if slot is None:
             return Unknown().to_json()
         return slot.standing(member, self._missing_headers(slot), self._run.nbytes(number))
@@ -171,6 +174,7 @@ class BarrierRounds(RoundPolicy):
 
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:
         slot = self._run.open.get(number)
+        # A merge that has begun cannot give a delta back, so the island must then await the result.
         if slot is not None and not slot.merging:
             slot.remove(member)
             self._withdrawn.add((number, member))

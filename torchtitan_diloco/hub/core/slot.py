@@ -73,6 +73,7 @@ class OpenSlot:
             return False
         upload = self.uploads.get(member)
         counted = self.participants is not None and member.island in self.participants.contributors
+        # The slot needs nothing more from this member, so its departure does not cost its work.
         if counted and upload is not None and upload.complete:
             return False
         self.remove(member)
@@ -94,6 +95,7 @@ class OpenSlot:
         held = state.states[self.fragment]
         base = (held.version, held.digest, held.lineage)
         heads = state.heads
+        # A delta is a difference from its island's anchor, and would be wrong on any other.
         current = {
             i: h
             for i, h in headers.items()
