@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_diloco.exchange.gloo.introduction import Introduction, participants_of, request_of
-from torchtitan_diloco.exchange.gloo.lighthouse_link import LighthouseLink
+from torchtitan_diloco.exchange.gloo.lighthouse_link import CONNECT_S, LighthouseLink
 from torchtitan_diloco.exchange.gloo.peers import GONE, Note, Peer, epoch_of, newest, of_replaced_runs
 from torchtitan_diloco.exchange.gloo.progress_marker import ProgressMarker
 from torchtitan_diloco.exchange.gloo.quorum_filter import ReplicaHolders, RestartHold
