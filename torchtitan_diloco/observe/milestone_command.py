@@ -16,27 +16,15 @@ from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.milestone_programs import MilestonePrograms
 from torchtitan_diloco.observe.milestone_publishers import SETTING, Publisher, subject_of
 from torchtitan_diloco.observe.score_curves import NO_CURVES, ScoreCurves
-from torchtitan_diloco.store.exports import (
-    averaged_steps,
-    export_of,
-    is_exported,
-    prune_exports,
-)
-from torchtitan_diloco.store.folder import (
-    ANY_STEP,
-    MilestonesPaths,
-    StepPaths,
-)
+from torchtitan_diloco.store.exports import averaged_steps, export_of, is_exported, prune_exports
+from torchtitan_diloco.store.folder import ANY_STEP, MilestonesPaths, StepPaths
 from torchtitan_diloco.store.milestone_progress import (
     MilestoneCommandProgress,
     ancestry,
     progress_in,
     take_skipped,
 )
-from torchtitan_diloco.store.milestones import (
-    Milestone,
-    list_milestones,
-)
+from torchtitan_diloco.store.milestones import Milestone, list_milestones
 from torchtitan_diloco.util.files import write_whole
 from torchtitan_diloco.util.process import program_of
 from torchtitan_diloco.util.runtime import report_only, start_thread, threading, time

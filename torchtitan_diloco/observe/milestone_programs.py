@@ -12,19 +12,9 @@ from typing import BinaryIO
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.observe.milestone_environment import login_variables, without_gpus
 from torchtitan_diloco.observe.milestone_publishers import Publisher
-from torchtitan_diloco.store.exports import (
-    export_of,
-    is_exported,
-    mark_exported,
-    prune_exports,
-)
-from torchtitan_diloco.store.folder import (
-    MilestonesPaths,
-    step_folders,
-)
-from torchtitan_diloco.store.milestones import (
-    Milestone,
-)
+from torchtitan_diloco.store.exports import export_of, is_exported, mark_exported, prune_exports
+from torchtitan_diloco.store.folder import MilestonesPaths, step_folders
+from torchtitan_diloco.store.milestones import Milestone
 from torchtitan_diloco.util.files import lock_file
 from torchtitan_diloco.util.process import Child, CommandResult, program_of, run_command
 from torchtitan_diloco.util.runtime import report_only, start_thread, threading

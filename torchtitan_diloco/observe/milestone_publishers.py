@@ -13,16 +13,9 @@ from torchtitan_diloco.observe.summary.folder import load_hub_report, save_hub_r
 from torchtitan_diloco.outer.history.rollback import is_discarded, rollbacks_of
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.events import MILESTONE_COMMAND, Trace
-from torchtitan_diloco.store.folder import (
-    MILESTONES,
-    HubPaths,
-    RunPaths,
-)
+from torchtitan_diloco.store.folder import MILESTONES, HubPaths, RunPaths
 from torchtitan_diloco.store.milestone_progress import MilestoneCommandProgress, progress_in
-from torchtitan_diloco.store.milestones import (
-    Milestone,
-    list_milestones,
-)
+from torchtitan_diloco.store.milestones import Milestone, list_milestones
 from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, read_news, requested_rollbacks
 
 SETTING = "milestones.command"
