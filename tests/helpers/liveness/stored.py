@@ -12,7 +12,8 @@ from unittest import mock
 from torchtitan_diloco.config.schema.monitoring import MilestonesConfig
 from torchtitan_diloco.errors import RunEnded
 from torchtitan_diloco.observe import milestone_command
-from torchtitan_diloco.observe.milestone_command import MilestoneCommand, following
+from torchtitan_diloco.observe.milestone_command import following
+from torchtitan_diloco.observe.milestone_programs import MilestonePrograms
 from torchtitan_diloco.observe.milestone_publishers import IslandPublisher
 from torchtitan_diloco.store import rollbacks
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed, write_marker
@@ -43,15 +44,15 @@ class Published(NamedTuple):
 def observe_commands(stack, clock, seconds):
     """Let the milestone command take ``seconds()`` on the virtual clock, and return the list of what it has published."""
     published = []
-    start = MilestoneCommand.__init__
+    start = MilestonePrograms.__init__
 
     def init(command, *arguments):
         command.started = clock.now
         start(command, *arguments)
 
-    def run(command, milestone, discarded, is_kept):
+    def run(command, milestone, discarded, scores, is_kept):
         began = clock.now
-        if command._is_closed.wait(seconds()) or not is_kept():
+        if command.is_closed.wait(seconds()) or not is_kept():
             return CommandResult("was killed")
         published.append(Published(command.started, began, milestone.step, milestone.outer, discarded))
         return CommandResult("")
@@ -62,7 +63,7 @@ def observe_commands(stack, clock, seconds):
         return future
 
     executor = SimpleNamespace(submit=at_once)
-    stack.enter_context(mock.patch.multiple(MilestoneCommand, __init__=init, _run=run))
+    stack.enter_context(mock.patch.multiple(MilestonePrograms, __init__=init, run=run))
     stack.enter_context(mock.patch.object(milestone_command, "POLL_S", 8.0))
     stack.enter_context(mock.patch.object(milestones, "ThreadPoolExecutor", return_value=executor))
     return published
