@@ -18,15 +18,10 @@ from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserErr
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
+from torchtitan_diloco.exchange.gloo.lighthouse_link import CONNECT_S
 from torchtitan_diloco.exchange.gloo.marker import Marker
-from torchtitan_diloco.exchange.gloo.membership import (
-    CONNECT_S,
-    GONE,
-    Membership,
-    Peer,
-    latest_generation,
-    other_start,
-)
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import GONE, Peer, latest_generation, other_start
 from torchtitan_diloco.exchange.gloo.primary import PrimaryComponent, presence
 from torchtitan_diloco.exchange.gloo.start_rule import UNREAD, Action, Decision
 from torchtitan_diloco.exchange.gloo.starter import Starter
@@ -167,6 +162,7 @@ class Rendezvous:
         joined = self._enter(state)
         self._is_first_join = False
         self._marker.note_join()
+        # Only the run's state shows which of the marked amendments have been adopted.
         self._starter.carry_amendments(state)
         return joined
 
@@ -223,7 +219,7 @@ class Rendezvous:
 
     def _is_founder_busy(self, peers: View) -> bool:
         """Whether the founder may still be sending its state to another island. Its own timeout bounds that."""
-        return self._membership.lost_since is None and bool(in_phase(self._others(), "founder"))
+        return self._membership.link.lost_since is None and bool(in_phase(self._others(), "founder"))
 
     def _is_member(self, peers: View) -> bool:
         return self._connection is None or self._hello.island in self._primary.known(peers).members
@@ -268,6 +264,7 @@ class Rendezvous:
                 return
             # An incarnation that still answers may be shutting down.
             until = until or time.monotonic() + self._membership.hold_s
+            # With ``succeeds``, peers prefer this incarnation at once, without waiting for the other's heartbeats to lapse.
             if not self._answers(holder):
                 self._membership.update(succeeds=holder.incarnation)
             elif time.monotonic() > until:
@@ -413,6 +410,7 @@ class Rendezvous:
         def keep_waiting(peers: View) -> bool:
             if self._request_bootstrap(self._decide(state, peers, is_overdue=True)):
                 return True
+            # The wait has timed out. If an ignored island is present, the cause is more useful than the timeout.
             if self._is_first_join and (others := self._membership.other_releases):
                 raise others[0].mismatch(self._hello.island)
             if self._is_first_join and (unproven := self._membership.other_tokens):
@@ -538,6 +536,7 @@ class Rendezvous:
         if holders(peers):
             return False
         self._overdue = bool(in_phase(peers, "due"))
+        # All founders must choose the same island from their views: the most advanced, and of those the lowest.
         first = max(founders(peers), key=lambda p: (p.tokens_total, p.slot, -p.island))
         if first.island == self._hello.island:
             return True
@@ -650,13 +649,14 @@ class Rendezvous:
                 membership.changed.wait_for(lambda: ready(membership.peers), timeout=RETRY_S)
                 peers = membership.peers
                 self._raise_if_other_release_trains()
+            # The goal is tested before the stop and the deadline, so that a wait that has succeeded never fails.
             if ready(peers):
                 self._note(None)
                 return peers
             self._raise_if_superseded()
             why = f"islands present: {', '.join(str(p.island) for p in peers) or 'none'}"
-            if membership.lost_since is not None:
-                why += f"; lighthouse.address = {membership.address} does not answer"
+            if membership.link.lost_since is not None:
+                why += f"; lighthouse.address = {membership.link.address} does not answer"
             elif not peers:
                 why = NO_QUORUM
             goal = what if isinstance(what, str) else what(peers)

@@ -9,22 +9,22 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.errors import unwritable
-from torchtitan_diloco.observe.milestone_command import ALERT
+from torchtitan_diloco.observe.milestone_publishers import ALERT
 from torchtitan_diloco.observe.reading import Event, latest_event
 from torchtitan_diloco.outer.history.lineage import first_step
 from torchtitan_diloco.store.commit_marker import CommitMarker, complete_checkpoints, hashed
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import IslandPaths, StepPaths
+from torchtitan_diloco.store.migrations.checkpoints import recipients_of
+from torchtitan_diloco.store.milestone_progress import ancestry, note_elsewhere
 from torchtitan_diloco.store.milestones import (
     Content,
     Milestone,
     MilestoneWriter,
-    ancestry,
     global_tensors,
     link_or_copy,
     list_milestones,
     move_aside,
-    note_elsewhere,
     write_description,
 )
 from torchtitan_diloco.store.outer_state import parts_by_tensor
@@ -136,8 +136,7 @@ class IslandMilestones:
         """Raise an alert while the run makes milestones without the island that runs the command."""
         if self._publisher is None or (outer := description.get("outer")) is None:
             return
-        # Before release 1.0, only the outer state had the members, and only if they took turns on the shards.
-        recipients = description["own"].get("recipients", [int(island) for island in outer["members"]])
+        recipients = recipients_of(description)
         if recipients is None:  # the island from which this one has loaded the state knows
             return
         is_absent = self._publisher not in recipients
