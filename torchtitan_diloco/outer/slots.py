@@ -125,6 +125,10 @@ class SlotClock:
     def fragment_of(self, slot: int) -> int:
         return slot % self.fragments
 
+    def is_final(self, slot: int) -> bool:
+        """Return whether the run has no later slot for the same fragment."""
+        return slot + self.fragments >= self.slots
+
     def every(self, slot: int) -> int:
         """The run's ``sync_every`` at a slot."""
         return self._way(slot + 1) - self._way(slot)

@@ -9,13 +9,18 @@ class WorkCounters:
     """Inner steps and tokens since each fragment was last applied. They determine the merge weights.
 
     Every rank counts the whole island's work, on its training thread.
+
+    Attributes:
+        step_tokens: The tokens of the latest inner step.
     """
 
     def __init__(self, fragments: int) -> None:
         self.steps = [0] * fragments
         self.tokens = [0] * fragments
+        self.step_tokens = 0
 
     def count_step(self, tokens: int) -> None:
+        self.step_tokens = tokens
         self.steps = [steps + 1 for steps in self.steps]
         self.tokens = [seen + tokens for seen in self.tokens]
 

@@ -1,11 +1,9 @@
 """The state of an outer loop, with the operations that keep its parts consistent."""
 
-import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
-from safetensors.torch import save_file
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.activity import Activity, Task
@@ -14,13 +12,11 @@ from torchtitan_diloco.island.staging import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.observe.token_counts import Cause
 from torchtitan_diloco.outer.budget import Budget
-from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE, Amendment, Changes
-from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_pending
+from torchtitan_diloco.outer.history.amendments import Amendment, Changes
 from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
-from torchtitan_diloco.outer.outage import UNMERGED_INTERVALS, UNMERGED_SHARE
 from torchtitan_diloco.outer.samples.leases import ELASTIC, SETTING
-from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps, slots_in_flight
+from torchtitan_diloco.outer.slots import SlotClock, own_steps
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
@@ -32,17 +28,16 @@ from torchtitan_diloco.semi_sync.data.leased import DUPLICATE, LeasedData
 from torchtitan_diloco.semi_sync.data.missing import SourceWatch
 from torchtitan_diloco.semi_sync.data.run_tokens import MergedTokens, RunTokens
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
-from torchtitan_diloco.semi_sync.entry.plan import CatchUp
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.gateways.build import build_gateways
 from torchtitan_diloco.semi_sync.guard.loss import LossGuard
+from torchtitan_diloco.semi_sync.guard.lr_scales import LrScales
 from torchtitan_diloco.semi_sync.live_config import LiveConfig, OwnStages
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.semi_sync.pending import PendingSync, SentSnapshots, SyncState
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.semi_sync.session import Session
-from torchtitan_diloco.store.amendment_requests import asked
 
 
 class LoopState:
@@ -56,23 +51,9 @@ class LoopState:
         optimizer: Takes the place of the outer optimizer in the settings.
     """
 
-    begun: int | None = None
-    """Initial run progress, with pretrained weights."""
-    initial_tokens = 0
-    """The tokens of the budget that those weights have already spent."""
-    initial_amendments: tuple[Amendment, ...] = ()
-    """The amendments that a branch inherits."""
-    taken = 0
-    """Number of times the island loaded another island's state, which may have moved it back to an earlier step."""
-    step_tokens = 0
-    """The tokens of the island's latest inner step."""
     rollbacks: tuple[Rollback, ...] = ()
     is_reopened = False
     """Whether the island had completed the run, and has stopped before it could follow a rollback."""
-    rejected_scale = 0.0
-    """The ``lr_scale`` at which the guard has rejected the island, until it passes again or gets a lower one."""
-    corrected_scale = 0.0
-    """A lower ``lr_scale`` that the island uses before the run does, or 0. See ``guard.corrections``."""
 
     def __init__(self, setup: Setup, optimizer: OuterOptimizer | None = None) -> None:
         config = setup.config
@@ -89,12 +70,12 @@ class LoopState:
         self.next_slot = 0  # to send
         self.flights: list[PendingSync] = []  # in slot order
         self.failure_limit = FailureLimit(config.max_failed_slots)
-        self.catch_up = CatchUp()
         self.stalls = Stopwatch()
         self.data_path, self.storage, wire = build_gateways(setup, self.fragments, self._make_wire)
         self.snapshots = SentSnapshots(self.fragments, self.data_path, self.counters)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rewarm_steps)
         self.loss_guard = LossGuard(setup)
+        self.lr_scales = LrScales()
         self.token_account = TokenAccount(setup.trace, setup.run_id, [f.numel for f in self.fragments])
         self.moments = MomentSync(setup, self.fragments, self.data_path)
         # Shards can be reassigned only if every island stops reading until the slot ends.
@@ -150,21 +131,6 @@ class LoopState:
 
     # ---- parameters --------------------------------------------------------------------------------------------------
 
-    def reserve_buffers(self) -> None:
-        """Prepare the host memory that the slots will need on an accelerator, before the first of them does."""
-        config = self.setup.config
-        in_flight = slots_in_flight(config.overlap, len(self.fragments), self.own_interval(self.next_slot))
-        unstepped = self.session_calls.ask(
-            lambda session: sum(not each.version for each in session.state.states)
-        )
-        # A slot has the next anchor and the outer optimizer's next state, which a new run also lacks for good.
-        of_part = in_flight + len(self.optimizer.state_names) * (in_flight + unstepped)
-        of_part += config.trains_during_exchanges  # the mean; a blocking slot puts it where its delta was
-        # A rank holds the fragment as it was sent, and receives the result. A blocking slot needs one after the other.
-        of_rank = in_flight * (config.trains_during_exchanges + (self.group.size > 1))
-        part = max(map(self.data_path.gateway_numel, self.fragments))
-        self.parameters.reserve_host_buffers(self.fragments, of_rank, part, of_part)
-
     def anchor(self, index: int) -> torch.Tensor | None:
         return self.outer.states[index].anchor if self.outer else None
 
@@ -178,7 +144,7 @@ class LoopState:
         alpha = self.setup.config.mix_alpha
         snapshot = flight.snapshot
         # A token budget can end the run at a slot that was sent earlier. No delta would carry the steps since.
-        if snapshot is None or (flight.sent and self.is_final(flight.slot)):
+        if snapshot is None or (flight.sent and self.clock.is_final(flight.slot)):
             self.begin_at_anchor(index, alpha)
         elif overlaps:
             self.data_path.load(self.fragments[index], self.anchor(index), 0.5)
@@ -198,17 +164,6 @@ class LoopState:
     def fetch_anchor(self, index: int) -> Shards:
         """Return this rank's shards of a fragment's anchor."""
         return self.data_path.fetch(self.fragments[index], self.anchor(index))
-
-    def dump(self, name: str, flats: list[tuple[int, torch.Tensor]]) -> None:
-        """Write flat fragments, given with their indices, for ``debug.dump_sends``. A row range is ``name[start:stop]``."""
-        folder = self.setup.dump_sends
-        assert folder is not None
-        folder.mkdir(parents=True, exist_ok=True)
-        views = (each for index, flat in flats for each in self.fragments[index].views(flat))
-        tensors = {piece.name: view.contiguous() for piece, view in views}
-        last = flats[-1][0]
-        counts = {"steps": self.counters.steps[last], "tokens": self.counters.tokens[last], "fragment": last}
-        save_file(tensors, folder / f"{name}.safetensors", {key: str(value) for key, value in counts.items()})
 
     # ---- resets ------------------------------------------------------------------------------------------------------
 
@@ -234,25 +189,11 @@ class LoopState:
             self.setup.replica.drop_moments()
             self.rewarm.start()
 
-    def reset_for_probation(self) -> None:
-        """Reset a rejected island, and put it on probation if the guard judges its loss."""
-        self.reset_damaged("rejected")
-        if self.loss_guard.is_active:
-            self.loss_guard.begin_probation(self.own_interval(self.next_slot))
-            self.rewarm.start(self.setup.rollback_rewarm_steps)
-
     def reset_after_lost_lease(self) -> None:
         """Discard progress on samples that another island may merge, and read the island's present leases instead."""
         self.discard_progress("duplicate")
         cause = DUPLICATE.format(self.setup.island)
         self.data.reread(self.outer, cause, has_open_slots=self.has_open_slots())
-
-    def drop_unmerged_steps(self) -> None:
-        """End with the run's model. A budget can end the run at a slot that the island has missed or trained past."""
-        for index, steps in enumerate(self.counters.steps):
-            if steps:
-                self.begin_at_anchor(index)
-                self.count_lost("run_ended", [index])
 
     # ---- progress ----------------------------------------------------------------------------------------------------
 
@@ -262,7 +203,6 @@ class LoopState:
 
     def count_step(self, tokens: int) -> None:
         """Add an inner step to each fragment's counters, which determine the merge weights."""
-        self.step_tokens = tokens
         self.counters.count_step(tokens)
         self.token_account.train(tokens)
         self.data.stepped(self.outer)
@@ -306,42 +246,6 @@ class LoopState:
             return rebased  # the result will replace the other steps
         return max(tokens, self.token_account.in_flight(index) + rebased)
 
-    def estimated_tokens(self, step: int) -> int:
-        """Return the tokens that all islands have trained after ``step``, in a run with a token budget."""
-        return self.run_tokens.estimate(step, self.counters.tokens)
-
-    def _has_reached(self, tokens: int, step: int) -> bool:
-        """Return whether the run has trained that many tokens. Gateway only, since it alone knows the deltas in flight."""
-        # A decoupled island's counters leave those out, and a slow link delays them past the slots that they answer.
-        own = [self.unmerged_tokens(index) for index in range(len(self.fragments))]
-        return self.run_tokens.estimate(step, own, self.step_tokens) >= tokens
-
-    def has_trained_enough(self, step: int) -> bool:
-        """Return whether the pending work will spend the token budget. Gateway only."""
-        if self.budget is None or self.clock.steps != ENDLESS:
-            return False
-        return self._has_reached(self.budget.tokens, step)
-
-    def exceeds_unmerged_share(self, step: int, slot: int) -> bool:
-        """Return whether the steps since ``slot`` was due are as much of the run as may stay unmerged. Gateway only."""
-        overdue_steps = step - self.clock.due(slot)
-        if overdue_steps < UNMERGED_INTERVALS * self.own_interval(slot):
-            return False
-        if self.budget is None:
-            return overdue_steps >= UNMERGED_SHARE * self.clock.last_step
-        return self._has_reached(self.run_tokens.merged + int(UNMERGED_SHARE * self.budget.tokens), step)
-
-    def delays_stage(self, step: int, slot: int) -> bool:
-        """Return whether further steps without the result of ``slot`` would belong to the next stage. Gateway only.
-
-        Only merges can begin that stage. It may be one sync interval late, so that a short fault makes nobody wait.
-        """
-        is_late = step - self.clock.due(slot) >= self.setup.config.overlap + self.own_interval(slot)
-        if not (is_late and self.budget and self.outer):
-            return False
-        threshold = self.live_config.next_threshold(slot, self.outer.inherited_tokens)
-        return threshold is not None and self._has_reached(threshold, step)
-
     def count_lost(self, cause: Cause, fragments: Sequence[int] | None = None) -> None:
         """Attribute to ``cause`` the pending tokens that these fragments, by default all, no longer hold."""
         for index in range(len(self.fragments)) if fragments is None else fragments:
@@ -351,10 +255,6 @@ class LoopState:
         """Return whether the outcome of a pending sync is still unknown."""
         return any(not flight.has_landed for flight in self.flights)
 
-    def is_final(self, slot: int) -> bool:
-        """Return whether the run has no later slot for the same fragment."""
-        return slot + len(self.fragments) >= self.clock.slots
-
     def complete(self) -> bool:
         return not (self.flights or self.is_reopened) and self.next_slot >= self.clock.slots
 
@@ -362,25 +262,6 @@ class LoopState:
         """Return the island's inner steps per sync interval at a slot, if it skips none."""
         return own_steps(self.clock.every(slot), self.clock.sync_every, self.setup.sync_every)
 
-    # ---- the inner learning rate -------------------------------------------------------------------------------------
-
-    def lr_scale(self) -> float:
-        return min(self.adopted_scale(), self.corrected_scale or math.inf)
-
-    def adopted_scale(self) -> float:
-        return self.live_config.lr_scale(self.unapplied_slot())
-
     def unapplied_slot(self) -> int:
         """Return the first slot whose result is yet to be applied. A resumed island may know one that is not due yet."""
         return self.flights[0].slot if self.flights else self.next_slot
-
-    def find_correction(self, than: float) -> float:
-        """Return the latest ``--lr-scale`` that this site or the hub has received if it is lower, or else 0. Gateway only."""
-        folder = self.setup.trace.folder
-        transport = self.session_calls.session.transport
-        at_hub = (transport and transport.requested_scales) or {}
-        pending = {name: {LR_SCALE: scale} for name, scale in at_hub.items()}
-        pending |= asked(folder) if folder else {}
-        usable = {name: each for name, each in pending.items() if AMENDABLE[LR_SCALE](each.get(LR_SCALE))}
-        scale: float = settings_in_effect({}, with_pending(self.live_config.agreed, usable))[LR_SCALE]
-        return scale if scale < than else 0.0

@@ -1,49 +1,47 @@
-"""Base class of methods that exchange fragments in slots, with their checkpoints and their global model.
+"""Base class of methods that exchange fragments in slots, with their global model.
 
 Subclasses define what an inner step and a slot do (see ``methods/diloco.py``). A method owns a ``LoopState``, which has
-what the island knows, and two other modules work on that state:
+what the island knows, and three other modules work on that state:
 
 - ``entry.ranks`` joins, resumes, heals and follows rollbacks.
 - ``guard.corrections`` checks the loss, and lowers the learning rate of a rejected island or stops it.
+- ``loop_checkpoint`` saves and restores it.
 """
 
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
+from safetensors.torch import save_file
 
-from torchtitan_diloco.island.resume_rules import LoopLayout
-from torchtitan_diloco.outer import buffers
-from torchtitan_diloco.outer.description import agreed_in
-from torchtitan_diloco.outer.fragments import Fragment, averaged_names, fingerprint
-from torchtitan_diloco.outer.history.rollback import Rollback, generation_of, rollbacks_of
+from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.history.rollback import Rollback
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.data.budget import tokens_before
-from torchtitan_diloco.semi_sync.data.run_tokens import MergedTokens
-from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
+from torchtitan_diloco.semi_sync.entry.gateway import WarmStart
 from torchtitan_diloco.semi_sync.entry.plan import Situation
 from torchtitan_diloco.semi_sync.entry.ranks import Entry
 from torchtitan_diloco.semi_sync.guard.corrections import Corrections
+from torchtitan_diloco.semi_sync.loop_checkpoint import describe_loop, restore_loop
 from torchtitan_diloco.semi_sync.loop_state import LoopState
-from torchtitan_diloco.semi_sync.pending import PendingSync, SyncState
-from torchtitan_diloco.semi_sync.session import Session
 
 
 class OuterLoop(SemiSync):
     """One rank's part of an island's outer loop. The training threads of all ranks make each call together."""
 
+    corrections_class = Corrections
     _left = False
 
     def __init__(self, loop: LoopState, entry_class: type[Entry] = Entry) -> None:
         self.setup = loop.setup
         self.loop = loop
-        self.corrections = Corrections(loop)
+        self.corrections = self.corrections_class(loop)
         # Without a reference cycle, the outer state's memory is freed as soon as the method is dropped.
         method = weakref.proxy(self)
         self.run_entry = entry_class(loop, checkpoint=lambda: method.state())
@@ -69,10 +67,10 @@ class OuterLoop(SemiSync):
     def begin(self, progress: int) -> int:
         loop = self.loop
         setup = self.setup
-        loop.begun = progress
-        loop.initial_tokens = self.inherited_tokens or tokens_before(progress, setup.steps, setup.tokens or 0)
-        loop.initial_amendments = self.inherited_amendments
-        if loop.budget and loop.initial_tokens >= loop.budget.tokens:
+        tokens = self.inherited_tokens or tokens_before(progress, setup.steps, setup.tokens or 0)
+        if gateway := self.run_entry.gateway:
+            gateway.warm_start = WarmStart(progress, tokens, self.inherited_amendments)
+        if loop.budget and tokens >= loop.budget.tokens:
             return loop.clock.last_step
         return loop.clock.own_step(progress)
 
@@ -85,10 +83,22 @@ class OuterLoop(SemiSync):
         self.setup.trace.event("join", slot=loop.next_slot)
         loop.token_account.open([loop.unmerged_tokens(i) for i in range(len(loop.fragments))])
         if self.setup.dump_sends and self.outer and step == 0:
-            loop.dump("founding", list(enumerate(unsharded(state.anchor) for state in self.outer.states)))
+            self._dump("founding", list(enumerate(unsharded(state.anchor) for state in self.outer.states)))
         self.corrections.after_join()
         # The island may have stopped or joined between a slot's last inner step and its outcome.
         return self.exchange(step)
+
+    def _dump(self, name: str, flats: list[tuple[int, torch.Tensor]]) -> None:
+        """Write flat fragments, given with their indices, for ``debug.dump_sends``. A row range is ``name[start:stop]``."""
+        loop = self.loop
+        folder = loop.setup.dump_sends
+        assert folder is not None
+        folder.mkdir(parents=True, exist_ok=True)
+        views = (each for index, flat in flats for each in loop.fragments[index].views(flat))
+        tensors = {piece.name: view.contiguous() for piece, view in views}
+        last = flats[-1][0]
+        counts = {"steps": loop.counters.steps[last], "tokens": loop.counters.tokens[last], "fragment": last}
+        save_file(tensors, folder / f"{name}.safetensors", {key: str(value) for key, value in counts.items()})
 
     def inner_step(self, step: int, train: Callable[[int], None]) -> int:
         loop = self.loop
@@ -114,10 +124,10 @@ class OuterLoop(SemiSync):
         loop = self.loop
         if loop.budget is None:
             return self.progress(step)
-        return loop.budget.schedule_step(loop.estimated_tokens(step))
+        return loop.budget.schedule_step(loop.run_tokens.estimate(step, loop.counters.tokens))
 
     def lr_scale(self) -> float:
-        return self.loop.lr_scale()
+        return self.corrections.lr_scale()
 
     def batch_scale(self) -> int:
         return self.loop.live_config.batch_scale(self.loop.unapplied_slot())
@@ -132,7 +142,7 @@ class OuterLoop(SemiSync):
         return [(fragment, self.loop.anchor(fragment.index)) for fragment in self.loop.fragments]
 
     def checkpoint_revision(self) -> int:
-        return super().checkpoint_revision() + self.loop.taken
+        return super().checkpoint_revision() + self.run_entry.taken
 
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         session = self.loop.session
@@ -147,7 +157,7 @@ class OuterLoop(SemiSync):
         return self.loop.storage.new_values(int(index)) if known else None
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
-        _restore_loop(self.loop, self.run_entry.gateway, description, tensors)
+        restore_loop(self.loop, self.run_entry.gateway, description, tensors)
 
     def leave(self, reason: str) -> None:
         loop = self.loop
@@ -191,97 +201,3 @@ def global_model(method: SemiSync, setup: Setup, reach: float = 0.0) -> Iterator
         with setup.replica.masters.left_alone():
             for fragment, local in saved:
                 parameters.load(fragment, local)
-
-
-def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-    """Return the loop's description and flat tensors for a checkpoint. Gateway only, and not a collective.
-
-    The description has the outer state under "outer", and what only this island knows under "own". TorchTitan's part of the
-    checkpoint has the weights, the inner optimizer and the data loader. A background thread calls this to store a fork.
-    """
-    sent, snapshots = loop.snapshots.state(loop.flights, loop.token_account.joins)
-    scales = loop.rejected_scale, loop.corrected_scale
-    own = {
-        "steps": loop.counters.steps,
-        "tokens": loop.counters.tokens,
-        "layout": fingerprint(loop.fragments),
-        **({buffers.MARK: True} if averaged_names(loop.fragments) else {}),
-        "sync_every": _sync_intervals(loop),
-        "founders": loop.data.founders,
-        # An open slot needs no entry: its progress is still in the weights and the counters.
-        "landed": [(f.slot, f.fragment, f.apply_at) for f in loop.flights if f.has_landed],
-        **sent,
-        "recipients": session.recipients,
-        "account": loop.token_account.state(),
-        **({"run_tokens": loop.run_tokens.state()} if loop.budget else {}),
-        "guard": session.guard.state() | loop.loss_guard.state(),
-        **loop.rewarm.state(),
-        **({"lr_scales": scales} if any(scales) else {}),
-        **loop.data.state(),
-    }
-    tensors = session.state.tensors() | session.wire.residuals() | snapshots
-    return {"outer": session.state.describe(), "own": own}, tensors
-
-
-def _restore_loop(
-    loop: LoopState,
-    gateway: EntryGateway | None,
-    description: dict[str, Any],
-    tensors: dict[str, torch.Tensor],
-) -> None:
-    """Load the result of ``describe_loop`` on every rank, without a collective. Raises ValueError if it does not fit."""
-    own = description["own"]
-    outer = description["outer"]
-    LoopLayout(
-        fragments=len(loop.fragments),
-        fingerprint=fingerprint(loop.fragments),
-        intervals=_sync_intervals(loop),
-        is_leased=loop.data.is_leased,
-        has_budget=loop.budget is not None,
-    ).require_fit(description)
-    rule = buffers.AVERAGE if averaged_names(loop.fragments) else buffers.OUTER_STEP
-    if (stored := buffers.rule_of(description)) and stored != rule:
-        raise ValueError(f'its run has {buffers.SETTING} = "{stored}"; set that, or start a branch')
-    _restore_own(loop, own, outer, tensors)
-    if gateway:
-        placeholders = [torch.empty(0, dtype=torch.float32) for _ in loop.fragments]
-        gateway.session.restore(gateway.initial_state(placeholders), description, tensors)
-    # Slots that were open at the save are sent again.
-    loop.next_slot = int(outer["slot"])
-    loop.rollbacks = rollbacks_of(outer)
-    agreed = agreed_in(outer)
-    loop.live_config.restore(agreed)
-    loop.live_config.generation = generation_of(outer)
-    if "run_tokens" in own:
-        loop.run_tokens.restore(own["run_tokens"])
-        loop.follow_run(agreed)
-    else:  # the estimate begins with the run's mean tokens per step
-        tokens = tuple(entry["tokens"] for entry in outer["fragments"])
-        loop.follow_run(agreed, MergedTokens(tokens, loop.next_slot))
-
-
-def _restore_own(
-    loop: LoopState, own: Mapping[str, Any], outer: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]
-) -> None:
-    loop.counters.restore(own["steps"], own["tokens"])
-    loop.flights = [
-        PendingSync(slot, index, apply_at, state=SyncState.LANDED)
-        for slot, index, apply_at in own.get("landed", ())
-    ]
-    loop.snapshots.restore(own, tensors, loop.flights)
-    loop.data.restore(own)
-    loop.loss_guard.restore(own.get("guard") or {})
-    loop.rewarm.restore(own)
-    loop.rejected_scale, loop.corrected_scale = own.get("lr_scales", (0.0, 0.0))
-    held = list(loop.counters.tokens)
-    for flight in loop.flights:  # the account has their deltas as merged
-        held[flight.fragment] -= flight.sent.tokens if flight.sent else 0
-    loop.token_account.restore(own.get("account"), held, generation_of(outer))
-    # Older checkpoints lack "founders"; with permanent shards, it equals the number of members with unknown shards.
-    unknown = list(outer["members"].values()).count(None)
-    loop.data.compare_founders(own.get("founders", unknown))
-
-
-def _sync_intervals(loop: LoopState) -> tuple[int, int]:
-    """Return the island's sync interval and the run's."""
-    return loop.setup.sync_every or loop.clock.sync_every, loop.clock.sync_every

@@ -31,6 +31,7 @@ from torchtitan_diloco.semi_sync.guard.deltas import DeltaGuard, round_fields
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import Content, Measurement, PendingSync, Submission, trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
+from torchtitan_diloco.semi_sync.wait_rules import WaitRules
 from torchtitan_diloco.util import write_behind
 from torchtitan_diloco.util.runtime import time
 
@@ -142,6 +143,7 @@ class StreamingGateway:
         self._loop = loop
         self._setup = loop.setup
         self._session = session
+        self._rules = WaitRules(loop)
         self._reminded = -math.inf  # monotonic time of the last warning about an overdue result
         self._first_poll = (0, 0.0)  # the step after which the island has last polled, and when it began to
         self._slowest = SlowestPace()
@@ -243,11 +245,10 @@ class StreamingGateway:
 
     def _must_wait(self, flight: PendingSync, step: int) -> bool:
         """Return whether further steps without the result would change what the run learns."""
-        loop = self._loop
-        if loop.delays_stage(step, flight.slot):
+        if self._rules.delays_stage(step, flight.slot):
             return True
         # A peer's fault ends with its timeout, but the hub can be away for hours.
-        return self.transport.is_cut_off and loop.exceeds_unmerged_share(step, flight.slot)
+        return self.transport.is_cut_off and self._rules.exceeds_unmerged_share(step, flight.slot)
 
     def _measure_pace(self, outage: Outage, step: int) -> None:
         """Note that all islands are level after ``step``, and how fast the slowest goes on from there."""
@@ -277,7 +278,7 @@ class StreamingGateway:
         activity = self._loop.activity
         if activity is None:
             return Outage()
-        is_ending = self._loop.has_trained_enough(step)
+        is_ending = self._rules.has_trained_enough(step)
         known = activity.outage._replace(is_ending=is_ending)
         outage = latest([known, own or Outage(), self.transport.outage_of_peers()])
         activity.outage = outage._replace(is_ending=is_ending, interval_s=0.0)

@@ -139,7 +139,7 @@ class StreamingLoop:
         skips the steps that the fastest island has made meanwhile.
         """
         loop = self._loop
-        if (step_s := loop.catch_up.step_time()) is not None:
+        if (step_s := self._entry.catch_up.step_time()) is not None:
             step = self._entry.skip_ahead(step, step_s, "it joined while the other islands were training")
             step = self._follow_slots(step)
         if self.pace is not None:
@@ -247,7 +247,7 @@ class StreamingLoop:
         # Once one fragment has sent its delta, all others follow, or one of them could be passed again and again.
         since_empty = 0 if self.last_empty_slot is None else slot - self.last_empty_slot
         is_carrying = 1 < since_empty <= len(loop.fragments)
-        if not (loop.trains_through_faults and is_late) or loop.is_final(slot) or is_carrying:
+        if not (loop.trains_through_faults and is_late) or loop.clock.is_final(slot) or is_carrying:
             return False
 
         def announce(gateway: StreamingGateway) -> bool:
@@ -414,7 +414,7 @@ class StreamingLoop:
             return "duplicate"
         if flight.sent is None:
             return "overwrite"
-        return "run_ended" if self._loop.is_final(flight.slot) else "stale"
+        return "run_ended" if self._loop.clock.is_final(flight.slot) else "stale"
 
     def _is_rejected(self, outcome: Outcome) -> bool:
         return outcome.status in ("committed", "failed") and self._loop.setup.island in outcome.rejected

@@ -178,9 +178,9 @@ def test_a_rollback_ends_a_correction_that_it_undoes(run_of, caplog):
     def operate():
         network.clock.sleep(55)
         state = network.hub.run.state.copy()
-        wait_until(lambda: site.method.loop.rejected_scale)
+        wait_until(lambda: site.method.loop.lr_scales.rejected)
         run.amend(0.5, 0)
-        wait_until(lambda: site.method.loop.corrected_scale)
+        wait_until(lambda: site.method.loop.lr_scales.corrected)
         network.clock.sleep(3)
         state.rollbacks = rollbacks_of(rolled_back(state.describe(), 50, ()))
         network.store.journal.clear()

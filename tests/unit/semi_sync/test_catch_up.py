@@ -28,7 +28,7 @@ def test_it_continues_beside_the_others_where_they_would_wait_long_for_what_it_m
     method = learner.method
     assert method.loop.session.transport is not None
     monkeypatch.setattr(method.loop.session.transport, "reached", lambda: others, raising=False)
-    method.loop.catch_up.late, method.loop.catch_up.stepped = True, None
+    method.run_entry.catch_up.late, method.run_entry.catch_up.stepped = True, None
     learner.train(10)
     assert learner.steps == steps
-    assert not method.loop.catch_up.late
+    assert not method.run_entry.catch_up.late

@@ -140,7 +140,7 @@ def test_an_island_that_was_cut_off_and_got_further_alone_comes_down_to_the_othe
     together(home, *(partial(learner.train, ends) for learner in (a, b, c)))
     assert_equal(a, b, c)
     assert a.forks() == b.forks() == a.events("heal") == b.events("heal") == []
-    assert a.method.loop.taken == b.method.loop.taken == 0 < c.method.loop.taken
+    assert a.method.run_entry.taken == b.method.run_entry.taken == 0 < c.method.run_entry.taken
     assert c.steps[8 * fragments + 1] <= c.steps[8 * fragments], "it goes back to where they are"
     assert a.events("round")[-1]["participants"] == [0, 1, 2]
     if fragments == 1:

@@ -17,7 +17,7 @@ def test_a_late_island_logs_the_steps_it_skips(
     learner = Learner(0, tmp_path, network(), config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()
     monkeypatch.setattr(learner.transport, "reached", lambda: 6)
-    learner.method.loop.catch_up.late = True
+    learner.method.run_entry.catch_up.late = True
     learner.train(10)
     assert learner.steps == [1, 2, 8, 9, 10]
     assert "island 0 skips steps 3 to 7" in caplog.text

@@ -6,6 +6,7 @@ import pytest
 
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.semi_sync.data.run_tokens import MergedTokens, RunTokens
+from torchtitan_diloco.store.migrations.run_tokens import run_tokens_of
 
 EVERY = 8
 
@@ -85,5 +86,16 @@ def test_a_checkpoint_keeps_the_estimate():
     state = json.loads(json.dumps(run.estimate.state()))
     run.estimate = RunTokens([1] * 4, islands=2)
     run.estimate.restore(state)
+    run.train(30, 10)
+    assert run.error() == 0
+
+
+@pytest.mark.parametrize("fragments", [1, 4])
+def test_a_checkpoint_of_an_earlier_release_continues_at_the_mean_rate(fragments):
+    run = Run(fragments)
+    run.train_and_merge(5, 10)
+    outer = {"slot": run.slot, "fragments": [{"tokens": tokens} for tokens in run.merged]}
+    run.estimate = RunTokens([1] * fragments, islands=2)
+    run.estimate.restore(run_tokens_of({"own": {}, "outer": outer}, run.clock.due))
     run.train(30, 10)
     assert run.error() == 0

@@ -2,18 +2,29 @@
 
 import logging
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import torch
 
 from torchtitan_diloco.exchange.transport import Joined
+from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.lineage import AWAITED, RANDOM, Origin
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.entry.histories import Saved
+from torchtitan_diloco.semi_sync.entry.plan import CatchUp
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.session import Loaded, Session
 
 logger = logging.getLogger(__name__)
+
+
+class WarmStart(NamedTuple):
+    """Where pretrained weights begin: the run's progress, the spent tokens of its budget, and a branch's amendments."""
+
+    progress: int
+    tokens: int
+    amendments: tuple[Amendment, ...]
 
 
 class EntryGateway:
@@ -27,6 +38,7 @@ class EntryGateway:
         self._loop = loop
         self.session = session
         self._checkpoint = checkpoint
+        self.warm_start: WarmStart | None = None
         self._final: OuterState | None = None  # a copy of the final state while the island serves it
 
     # ---- the island's own outer state --------------------------------------------------------------------------------
@@ -49,14 +61,12 @@ class EntryGateway:
         weights_at = loop.setup.weights_at
         awaits_weights = weights_at and loop.setup.island not in weights_at
         self.session.state.origin = Origin(AWAITED if awaits_weights else RANDOM)
-        if loop.begun is not None:
+        if (start := self.warm_start) is not None:
             feed = loop.setup.feed
             batches = loop.setup.batches
             positions = feed.positions() if feed else batches.inherited if batches else {}
             slot = loop.clock.reached(step)
-            self.session.state.begin(
-                loop.begun, slot, positions, loop.initial_tokens, loop.initial_amendments
-            )
+            self.session.state.begin(start.progress, slot, positions, start.tokens, start.amendments)
 
     def accept_rollback_in_place(self, step: int) -> None:
         """Keep the restored checkpoint, with its unmerged steps, if it is the target of a requested rollback."""
@@ -86,10 +96,10 @@ class EntryGateway:
     def needs_rewarm(self) -> bool:
         """Return whether an inner optimizer without moments is about to update trained weights."""
         replica = self._loop.setup.replica
-        is_trained = bool(self.session.state.turn or self._loop.begun)
+        is_trained = bool(self.session.state.turn or (self.warm_start and self.warm_start.progress))
         return is_trained and replica is not None and not replica.has_moments
 
-    def step_to_keep_up(self, step: int, step_s: float) -> int:
+    def step_to_keep_up(self, catch_up: CatchUp, step: int, step_s: float) -> int:
         """Return the step from which a late island continues. It never skips past its next slot."""
         loop = self._loop
         transport = self.session.transport
@@ -97,7 +107,7 @@ class EntryGateway:
             return step
         under_way = loop.clock.own_step(transport.reached() + 1)
         others = min(under_way, loop.clock.due(loop.next_slot))
-        return loop.catch_up.target(step, others, step_s, is_repeatable=not loop.trains_through_faults)
+        return catch_up.target(step, others, step_s, is_repeatable=not loop.trains_through_faults)
 
     # ---- a finished run ----------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from dataclasses import asdict
 from torchtitan_diloco.errors import Resumable, RunRepeated, UserError
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.island.data_path import gathered
+from torchtitan_diloco.outer.slots import slots_in_flight
 from torchtitan_diloco.semi_sync.base import Setup, log_skipped_steps
 from torchtitan_diloco.semi_sync.entry.gateway import EntryGateway
 from torchtitan_diloco.semi_sync.entry.histories import Saved
@@ -30,6 +31,7 @@ from torchtitan_diloco.semi_sync.entry.plan import (
     plan_entry,
 )
 from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
+from torchtitan_diloco.semi_sync.guard.lr_scales import LrScales
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.pending import Content, PendingSync
 
@@ -46,7 +48,8 @@ class Entry:
 
     Attributes:
         gateway: None on the other ranks.
-        situation: That of the latest entry.
+        situation, catch_up: Those of the latest entry.
+        taken: How often the island has loaded another island's state, which may have moved it back to an earlier step.
     """
 
     gateway_class = EntryGateway
@@ -56,6 +59,8 @@ class Entry:
         self.gateway = self.gateway_class(loop, loop.session, checkpoint) if loop.session else None
         self._calls = GatewayCalls(loop.setup, loop.session, self.gateway)
         self.situation: Situation | None = None
+        self.catch_up = CatchUp()
+        self.taken = 0
 
     # ---- the ways in; each returns the step to continue from ---------------------------------------------------------
 
@@ -123,7 +128,7 @@ class Entry:
         loop.moments.heal(loop.outer, plan.replaced)
         self.adopt(plan, run, sent, step)
         if loop.setup.background:
-            loop.reserve_buffers()  # adopting has released the spare ones
+            self._reserve_buffers()  # adopting has released the spare ones
         return plan.step
 
     def decide(self, step: int, run: RunFacts | None) -> EntryPlan:
@@ -145,10 +150,10 @@ class Entry:
         """Carry out the plan for the weights, the deltas in flight and the data. ``sent`` has the syncs by fragment."""
         loop = self._loop
         joined = run.joined
-        loop.catch_up = CatchUp(late=joined.late, healed=bool(plan.replaced))
+        self.catch_up = CatchUp(late=joined.late, healed=bool(plan.replaced))
 
         # The weights.
-        loop.taken += bool(plan.changed)
+        self.taken += bool(plan.changed)
         if loop.session and plan.changed:
             loop.session.recipients = None
         for index in plan.changed:
@@ -213,7 +218,7 @@ class Entry:
                 loop.session.guard.roll_back(loop.session.state.slot)
             loop.moments.drop()
             loop.loss_guard.restart()
-            loop.rejected_scale = loop.corrected_scale = 0.0
+            loop.lr_scales = LrScales()
             loop.rewarm.start(setup.rollback_rewarm_steps)
             loop.data.forget_skipped()
         for index, tokens in enumerate(loop.counters.tokens):
@@ -233,6 +238,22 @@ class Entry:
             loop.group.any(flag=False)  # a barrier, so that the ranks stage one fragment at a time
         if self.gateway:
             self.gateway.found(anchors, step)
+
+    def _reserve_buffers(self) -> None:
+        """Prepare the host memory that the slots will need on an accelerator, before the first of them does."""
+        loop = self._loop
+        config = loop.setup.config
+        in_flight = slots_in_flight(config.overlap, len(loop.fragments), loop.own_interval(loop.next_slot))
+        unstepped = loop.session_calls.ask(
+            lambda session: sum(not each.version for each in session.state.states)
+        )
+        # A slot has the next anchor and the outer optimizer's next state, which a new run also lacks for good.
+        of_part = in_flight + len(loop.optimizer.state_names) * (in_flight + unstepped)
+        of_part += config.trains_during_exchanges  # the mean; a blocking slot puts it where its delta was
+        # A rank holds the fragment as it was sent, and receives the result. A blocking slot needs one after the other.
+        of_rank = in_flight * (config.trains_during_exchanges + (loop.group.size > 1))
+        part = max(map(loop.data_path.gateway_numel, loop.fragments))
+        loop.parameters.reserve_host_buffers(loop.fragments, of_rank, part, of_part)
 
     def _stays_finished(self, step: int) -> bool:
         """Serve the final state to islands that failed near the end. Return False if a rollback has reopened the run."""
@@ -255,7 +276,7 @@ class Entry:
 
     def skip_ahead(self, step: int, step_s: float, reason: str) -> int:
         """Return the step from which an island continues that is late and takes ``step_s`` seconds per step."""
-        target = self._calls.ask(lambda gateway: gateway.step_to_keep_up(step, step_s))
+        target = self._calls.ask(lambda gateway: gateway.step_to_keep_up(self.catch_up, step, step_s))
         log_skipped_steps(self._loop.setup, step, target, reason)
         return target
 

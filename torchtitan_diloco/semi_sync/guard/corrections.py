@@ -10,9 +10,12 @@ import os
 from collections import deque
 from itertools import pairwise
 
+from torchtitan_diloco.outer.history.amendments import AMENDABLE, LR_SCALE
+from torchtitan_diloco.outer.history.in_effect import settings_in_effect, with_pending
 from torchtitan_diloco.semi_sync.guard.loss import Verdict
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.session import POLL_S
+from torchtitan_diloco.store.amendment_requests import asked
 from torchtitan_diloco.store.events import ALL_REJECTED, AWAITS_CORRECTION
 from torchtitan_diloco.util.runtime import time
 
@@ -31,6 +34,13 @@ class Corrections:
         self._joined_at = 0  # the run's standing then
         self._standings: deque[int] = deque(maxlen=3)  # at this job's latest rejections
 
+    def lr_scale(self) -> float:
+        """Return the factor of the inner learning rate: the run's, or a lower one that corrects it."""
+        return min(self._adopted_scale(), self._loop.lr_scales.corrected or math.inf)
+
+    def _adopted_scale(self) -> float:
+        return self._loop.live_config.lr_scale(self._loop.unapplied_slot())
+
     def after_join(self) -> None:
         """Take a correction that has come while the island was away. Without any news, a requeued job stops again."""
         loop = self._loop
@@ -39,10 +49,10 @@ class Corrections:
         is_requeued = calls.ask(lambda _: bool(os.environ.get(AWAITS_CORRECTION)))
         if is_requeued:
             calls.wait(self._poll_hub)
-        self._first_scale = loop.lr_scale()
+        self._first_scale = self.lr_scale()
         self._joined_at = calls.ask(lambda session: session.state.standing)
         self._after_check()
-        is_still_rejected = is_requeued and loop.rejected_scale
+        is_still_rejected = is_requeued and loop.lr_scales.rejected
         if is_still_rejected and self._joined_at <= calls.ask(lambda session: session.restored_standing):
             self._stop("the run has not changed since the guard stopped this island")
 
@@ -62,12 +72,12 @@ class Corrections:
         """
         loop = self._loop
         can_wait = max(step, skips_to) < loop.clock.last_step and not loop.data.idle
-        loop.loss_guard.note_lr_scale(loop.lr_scale())
+        loop.loss_guard.note_lr_scale(self.lr_scale())
         verdict = loop.loss_guard.check(step, loop.own_interval(slot), can_wait)
         if verdict.outlier and loop.session:
             loop.session.guard.risen(loop.clock.fragment_of(slot), slot, verdict)
         if verdict.is_rejected:
-            loop.reset_for_probation()
+            self._reset_for_probation()
             loop.data.discard(loop.outer)
             self._after_rejection(may_exit)
         else:
@@ -76,28 +86,36 @@ class Corrections:
 
     def reset_rejected(self) -> None:
         """Reset the island after the guard has rejected its delta. Raises Rejected if that has happened too often."""
-        self._loop.reset_for_probation()
+        self._reset_for_probation()
         self._after_rejection(may_exit=not self._loop.complete())
+
+    def _reset_for_probation(self) -> None:
+        """Reset a rejected island, and put it on probation if the guard judges its loss."""
+        loop = self._loop
+        loop.reset_damaged("rejected")
+        if loop.loss_guard.is_active:
+            loop.loss_guard.begin_probation(loop.own_interval(loop.next_slot))
+            loop.rewarm.start(loop.setup.rollback_rewarm_steps)
 
     def _after_check(self) -> None:
         """Follow the guard's verdict. A probation begins again after a correction, since its steps had the old rate."""
         loop = self._loop
         if loop.loss_guard.verdict.action == "send":
-            loop.rejected_scale = 0.0
+            loop.lr_scales.rejected = 0.0
         if self._take_correction():
-            loop.reset_for_probation()
+            self._reset_for_probation()
             loop.data.discard(loop.outer)
 
     def _after_rejection(self, may_exit: bool) -> None:
         """Call once the island is reset. Raises Rejected if that has happened too often while the others were merged."""
         loop = self._loop
-        loop.rejected_scale = max(loop.rejected_scale, loop.lr_scale())
+        loop.lr_scales.rejected = max(loop.lr_scales.rejected, self.lr_scale())
         self._take_correction()
         self._standings.append(loop.session_calls.ask(lambda session: session.state.standing))
         if not (may_exit and (error := loop.session_calls.ask(lambda session: session.guard.error()))):
             return
         # After a raise of the rate, the other islands may only take longer to fail.
-        if not self._are_others_merged() or loop.lr_scale() > self._first_scale:
+        if not self._are_others_merged() or self.lr_scale() > self._first_scale:
             self._stop(loop.session_calls.ask(lambda session: session.guard.describe_rejections()))
             return
         loop.data.record_guard_exit()
@@ -111,22 +129,34 @@ class Corrections:
     def _take_correction(self) -> bool:
         """Use the requested scale until the run's is as low. Return whether it is below the one that was rejected."""
         loop = self._loop
-        if not (loop.rejected_scale or loop.corrected_scale):
+        if not (loop.lr_scales.rejected or loop.lr_scales.corrected):
             return False
-        limit = max(loop.rejected_scale, loop.adopted_scale())
-        loop.corrected_scale = loop.session_calls.ask(lambda _: loop.find_correction(limit))
-        if not 0 < loop.corrected_scale < loop.rejected_scale:
+        limit = max(loop.lr_scales.rejected, self._adopted_scale())
+        loop.lr_scales.corrected = loop.session_calls.ask(lambda _: self._find_correction(limit))
+        if not 0 < loop.lr_scales.corrected < loop.lr_scales.rejected:
             return False
-        logger.info("the rejected island takes `amend --lr-scale %g` at once", loop.corrected_scale)
-        loop.rejected_scale = 0.0
+        logger.info("the rejected island takes `amend --lr-scale %g` at once", loop.lr_scales.corrected)
+        loop.lr_scales.rejected = 0.0
         if loop.session:
             loop.session.guard.forget_rejections()
         return True
 
+    def _find_correction(self, than: float) -> float:
+        """Return the latest ``--lr-scale`` that this site or the hub has received if it is lower, or else 0. Gateway only."""
+        loop = self._loop
+        folder = loop.setup.trace.folder
+        transport = loop.session_calls.session.transport
+        at_hub = (transport and transport.requested_scales) or {}
+        pending = {name: {LR_SCALE: scale} for name, scale in at_hub.items()}
+        pending |= asked(folder) if folder else {}
+        usable = {name: each for name, each in pending.items() if AMENDABLE[LR_SCALE](each.get(LR_SCALE))}
+        scale: float = settings_in_effect({}, with_pending(loop.live_config.agreed, usable))[LR_SCALE]
+        return scale if scale < than else 0.0
+
     def _stop(self, finding: str) -> None:
         """Save and leave, so that the job gives up its nodes and keeps its chain."""
         loop = self._loop
-        scale = loop.lr_scale()
+        scale = self.lr_scale()
         suspect = f"`amend --lr-scale {scale:g}`" if scale > 1 else "too high an optimizer.lr"
         advised = 1.0 if scale > 1 else scale / 2
         message = (

@@ -70,11 +70,19 @@ class DiLoCo(OuterLoop):
         loop.follow_weights(step)
         # A spent token budget ends the run, whichever step this island has reached.
         if loop.budget and loop.complete():
-            loop.drop_unmerged_steps()
+            self._drop_unmerged_steps()
             step = max(step, loop.clock.last_step)
         self.syncs.upload_next(step)
         loop.token_account.publish()
         return step
+
+    def _drop_unmerged_steps(self) -> None:
+        """End with the run's model. A budget can end the run at a slot that the island has missed or trained past."""
+        loop = self.loop
+        for index, steps in enumerate(loop.counters.steps):
+            if steps:
+                loop.begin_at_anchor(index)
+                loop.count_lost("run_ended", [index])
 
     def apply_and_send(self, step: int, at_once: bool = False) -> int:
         """Apply the due results, then send the due fragments. Return the step to continue from."""
@@ -144,7 +152,7 @@ class DiLoCo(OuterLoop):
         loop.flights.append(flight)
         loop.flights.sort(key=lambda f: f.slot)  # a slot that is sent again precedes the later ones
         if self.setup.dump_sends and (values := loop.parameters.present(fragment)):
-            loop.dump(f"slot-{slot:06d}", [(index, whole(values))])
+            self._dump(f"slot-{slot:06d}", [(index, whole(values))])
         if gateway := self.syncs.gateway:
             # The data path collects the ranks' shards, possibly while the island trains on.
             gateway.offer(flight, lambda anchor: PseudoGradient(fragment, anchor, local()), moments)
@@ -244,7 +252,7 @@ class DiLoCo(OuterLoop):
                 self.settle(outcome, step, loop.stalls.start())
         loop.flights.sort(key=lambda each: each.slot)
         if loop.budget and loop.complete():  # the next job will find the run finished, and change nothing
-            loop.drop_unmerged_steps()
+            self._drop_unmerged_steps()
         # Judge the loss now, because the next job may send before it has a batch.
         verdict = self.syncs.check_loss(step, loop.next_slot, may_exit=False)
         if verdict.is_rejected:

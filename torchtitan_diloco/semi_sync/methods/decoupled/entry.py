@@ -41,7 +41,7 @@ class DecoupledEntryGateway(EntryGateway):
         outer = self.session.state
         options = loop.setup.config.decoupled
         before = outer.describe()
-        loses_unmerged_steps = saved.deltas is None and loop.begun is None and not finished
+        loses_unmerged_steps = saved.deltas is None and self.warm_start is None and not finished
         if loses_unmerged_steps:  # they must not advance the run's progress
             step = min(step, loop.clock.due(outer.slot - 1))
         joined = super().connect(step, finished=finished)

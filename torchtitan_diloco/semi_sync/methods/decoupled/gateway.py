@@ -33,6 +33,7 @@ from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedDelta
 from torchtitan_diloco.semi_sync.methods.decoupled.uplink import MomentForecast, Uplink
 from torchtitan_diloco.semi_sync.pending import trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S
+from torchtitan_diloco.semi_sync.wait_rules import WaitRules
 from torchtitan_diloco.store.tape import TapeWriter, has_fused_rda, has_guard_slots
 from torchtitan_diloco.util import write_behind
 from torchtitan_diloco.util.durations import UsualDuration
@@ -134,6 +135,7 @@ class Gateway:
         self.loop = loop
         self.session = loop.session
         self.transport = transport
+        self._rules = WaitRules(loop)
         self.options = loop.setup.config.decoupled
         self.tape = TapeWriter(loop.setup.trace.folder)
         is_fused = not self.options.replay or has_fused_rda(self.options.replay)
@@ -277,13 +279,12 @@ class Gateway:
         The hub finalizes those slots without more steps, unless one of them still needs a delta from this island.
         An island that withholds its progress must train on, since only further steps release it.
         """
-        loop = self.loop
         clock = self.loop.clock
         slot = self.outer.slot
         # A slow link alone may keep the slots far behind the steps, and is no reason to wait for a stage.
-        delays_stage = self.transport.is_cut_off and loop.delays_stage(step, slot)
+        delays_stage = self.transport.is_cut_off and self._rules.delays_stage(step, slot)
         if (
-            not (delays_stage or loop.has_trained_enough(step))
+            not (delays_stage or self._rules.has_trained_enough(step))
             or self._withholds()
             or slot >= clock.reached(step)
         ):

@@ -15,6 +15,7 @@ from torchtitan_diloco.island.staging import Staged
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.data.leased import DUPLICATE
+from torchtitan_diloco.semi_sync.guard.corrections import Corrections
 from torchtitan_diloco.semi_sync.methods.decoupled.entry import DecoupledEntry
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
 from torchtitan_diloco.semi_sync.methods.decoupled.state import DecoupledState
@@ -23,6 +24,17 @@ from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.util.runtime import in_background, time
 
 EXIT_S = 10.0  # kept free of uploads before the job ends
+
+
+class TapedCorrections(Corrections):
+    """Lets the gateway record each correction on the tape, or take it from there in a replay."""
+
+    _loop: DecoupledState
+
+    def _find_correction(self, than: float) -> float:
+        scale = super()._find_correction(than)
+        gateway = self._loop.gateway
+        return gateway.choose_correction(scale) if gateway else scale
 
 
 @register_semi_sync("decoupled")
@@ -43,6 +55,7 @@ class Decoupled(OuterLoop):
     while the island stops. ``save_and_leave`` describes what becomes of them.
     """
 
+    corrections_class = TapedCorrections
     loop: DecoupledState
     run_entry: DecoupledEntry
     now: Callable[[], float] = staticmethod(time.monotonic)

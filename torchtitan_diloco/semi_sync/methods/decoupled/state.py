@@ -54,7 +54,3 @@ class DecoupledState(LoopState):
 
     def unmerged_tokens(self, index: int) -> int:
         return self.counters.tokens[index] + self.token_account.in_flight(index)
-
-    def find_correction(self, than: float) -> float:
-        scale = super().find_correction(than)
-        return self.gateway.choose_correction(scale) if self.gateway else scale

@@ -1,0 +1,28 @@
+"""Give an earlier checkpoint the estimate of the run's tokens. Up to 1.0.0, checkpoints had only the merged tokens."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+
+def run_tokens_of(description: Mapping[str, Any], due: Callable[[int], int]) -> Mapping[str, Any]:
+    """Return the argument of ``RunTokens.restore`` for a checkpoint's description.
+
+    For an earlier checkpoint, each fragment's whole past counts as one merge. The estimate then begins with the run's mean
+    tokens per step, which that release has used for the learning rate.
+
+    Args:
+        due: Returns the island's step at which a slot is due.
+    """
+    stored: Mapping[str, Any] | None = description["own"].get("run_tokens")
+    if stored is not None:
+        return stored
+    fragments = description["outer"]["fragments"]
+    latest = int(description["outer"]["slot"]) - 1
+    totals = []
+    for index, fragment in enumerate(fragments):
+        slot = latest - (latest - index) % len(fragments)
+        has_merged = fragment["tokens"] and slot >= 0
+        totals.append((fragment["tokens"], due(slot) if has_merged else 0))
+    # Pretrained weights count as one token.
+    merges = [(tokens, step) for tokens, step in totals if tokens > 1 and step]
+    return {"totals": totals, "merges": merges}
