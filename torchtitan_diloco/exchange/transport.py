@@ -361,6 +361,11 @@ class Transport(ABC):
         return False
 
     @property
+    def lacks_coordinator(self) -> bool:
+        """Whether the coordinator is away, so that no timeout will free a stuck slot. Takes no lock."""
+        return self.is_cut_off
+
+    @property
     def is_prompt(self) -> bool:
         """Whether the messages of all islands take seconds at most. Through a spool, they can take minutes."""
         return True

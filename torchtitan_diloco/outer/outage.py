@@ -18,7 +18,7 @@ HUNG_INTERVALS = 2
 CARRIED_INTERVALS = 2
 """A delta with the steps of more sync intervals than this carries an outage."""
 UNMERGED_SHARE = 0.1
-"""The most of a run that islands train without their hub. They then learn no faster than one of them would alone."""
+"""The most of a run that islands train without their coordinator. They then learn no faster than one would alone."""
 UNMERGED_INTERVALS = 4
 """In a short run, they train on for this many sync intervals all the same."""
 

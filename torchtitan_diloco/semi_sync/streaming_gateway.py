@@ -245,10 +245,11 @@ class StreamingGateway:
 
     def _must_wait(self, flight: PendingSync, step: int) -> bool:
         """Return whether further steps without the result would change what the run learns."""
-        if self._rules.delays_stage(step, flight.slot):
-            return True
-        # A peer's fault ends with its timeout, but the hub can be away for hours.
-        return self.transport.is_cut_off and self._rules.exceeds_unmerged_share(step, flight.slot)
+        # A peer's fault ends with its timeout, but the hub or the Lighthouse can be away for hours.
+        if not self.transport.lacks_coordinator:
+            return False
+        rules = self._rules
+        return rules.delays_stage(step, flight.slot) or rules.exceeds_unmerged_share(step, flight.slot)
 
     def _measure_pace(self, outage: Outage, step: int) -> None:
         """Note that all islands are level after ``step``, and how fast the slowest goes on from there."""

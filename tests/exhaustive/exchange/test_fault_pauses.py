@@ -10,7 +10,7 @@ from harness.events import events
 from tests.helpers.liveness.campaign import campaign
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE
 from tests.helpers.liveness.paced import PacedCampaign
-from tests.helpers.liveness.pauses import EVERY, PAUSE_S, REJOIN_S, SHAPES, StepTimes
+from tests.helpers.liveness.pauses import EVERY, PAUSE_S, REJOIN_S, SHAPES, StepTimes, plan_stage
 from tests.helpers.liveness.search import with_defaults
 from torchtitan_diloco.outer.outage import STUCK_S
 from torchtitan_diloco.semi_sync import session, streaming_gateway
@@ -23,13 +23,21 @@ class DefaultCampaign(PacedCampaign):
 
 @contextmanager
 def training(
-    folder, shape="README", tokens=3000, step_s=(1.0, 1.0, 1.0), into_interval_s=7.0, unmerged_timeout_s=0.0
+    folder,
+    shape="README",
+    tokens=3000,
+    step_s=(1.0, 1.0, 1.0),
+    into_interval_s=7.0,
+    unmerged_timeout_s=0.0,
+    stage_step=None,
 ):
     """Yield a campaign whose islands have merged, with their ``StepTimes`` as ``times``."""
     settings = {"sync_every": EVERY, **SHAPES[shape]}
     timing = {"first_island": None, "quorum_interval_s": 0.5}
     with campaign(folder, 0, len(step_s), tokens, kind=DefaultCampaign, shape=settings, **timing) as run:
         run.network.download_s = 0.2
+        if stage_step:
+            plan_stage(run.sites, stage_step)
         with (
             StepTimes(run.clock) as run.times,
             mock.patch.object(streaming_gateway, "POLL_S", 0.5),
@@ -111,6 +119,18 @@ def test_the_healthy_islands_pause_for_seconds_and_lose_nothing(tmp_path, fault,
             assert run.merged_at[site.island.id] > run.clock.now - 1.5 * EVERY
             assert not any(flight.is_overdue for flight in site.method.loop.flights), "the backlog is gone"
         run.require_one_history()
+
+
+@pytest.mark.parametrize("fault", ["long hang", pytest.param("long cut", marks=pytest.mark.slow)])
+def test_they_pause_no_longer_at_the_threshold_of_a_stage(tmp_path, fault):
+    with training(tmp_path, stage_step=3 * EVERY) as run:
+        *healthy, faulty = run.sites
+        began = run.clock.now
+        FAULTS[fault](run, faulty)
+        run.clock.run(170)
+        for site in healthy:
+            assert run.times.longest_pause(site, began) <= PAUSE_S
+            assert site.method.lr_scale() == 0.5
 
 
 @pytest.mark.parametrize("shape", SHAPES)

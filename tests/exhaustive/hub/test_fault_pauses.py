@@ -9,7 +9,7 @@ import pytest
 from harness.deployment import VirtualDeployment
 from harness.links import Https
 from tests.helpers.leasing_sites import ELASTIC
-from tests.helpers.liveness.pauses import EVERY, PAUSE_S, REJOIN_S, SHAPES, StepTimes
+from tests.helpers.liveness.pauses import EVERY, PAUSE_S, REJOIN_S, SHAPES, StepTimes, plan_stage
 from tests.helpers.liveness.search import Search, searching, with_defaults
 
 
@@ -24,7 +24,7 @@ def deploy(stack, folder, rng):
 
 
 @contextmanager
-def training(folder, shape, tokens=3000, into_interval_s=7.0):
+def training(folder, shape, tokens=3000, into_interval_s=7.0, stage_step=None):
     class DefaultSearch(Search):
         assignments = (ELASTIC,)
 
@@ -37,6 +37,8 @@ def training(folder, shape, tokens=3000, into_interval_s=7.0):
     ):
         for site in search.sites:
             site.step_s, site.tokens = 1.0, tokens
+        if stage_step:
+            plan_stage(search.sites, stage_step)
         search.clock.run(200, lambda: search.sites[0].step == 2 * EVERY)
         search.clock.run(into_interval_s)
         yield search, times
@@ -83,6 +85,18 @@ def test_the_healthy_islands_pause_for_seconds_and_lose_nothing(tmp_path, fault,
         merged = {island for _, island in search.history.since(search.clock.now - 1.5 * EVERY)}
         assert merged == {site.island.id for site in search.sites if site.running}
         search.require_sound_history()
+
+
+@pytest.mark.parametrize("fault", ["long hang", pytest.param("long cut", marks=pytest.mark.slow)])
+def test_they_pause_no_longer_at_the_threshold_of_a_stage(tmp_path, fault):
+    with training(tmp_path, "README", stage_step=3 * EVERY) as (search, times):
+        *healthy, faulty = search.sites
+        began = search.clock.now
+        inject(search, faulty, fault)
+        search.clock.run(170)
+        for site in healthy:
+            assert times.longest_pause(site, began) <= PAUSE_S
+            assert site.method.lr_scale() == 0.5
 
 
 def test_a_hung_island_is_left_out_after_the_heartbeat_timeout(tmp_path):

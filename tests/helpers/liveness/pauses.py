@@ -10,6 +10,14 @@ EVERY, PAUSE_S, REJOIN_S = 20, 3.0, 6.0
 SHAPES = {"README": {"fragments": 1, "overlap": 0}, "streaming": {"fragments": 4, "overlap": 3}}
 
 
+def plan_stage(sites, step):
+    """Give the run a stage, whose threshold its equally fast sites reach at about that step."""
+    tokens = step * sum(site.learner.batch_size for site in sites)
+    weights = {source.name: 1.0 for source in sites[0].learner.sources}
+    for site in sites:
+        site.stages = [{"at_tokens": tokens, "weights": weights, "lr_scale": 0.5}]
+
+
 class StepTimes:
     """A context that records when each island ends its steps."""
 

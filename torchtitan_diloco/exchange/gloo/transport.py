@@ -128,6 +128,10 @@ class GlooTransport(Transport):
         self._step_s = step_s
         return self._connection.fastest_peer()
 
+    @property
+    def lacks_coordinator(self) -> bool:
+        return self._connection.membership.lost_since is not None
+
     def is_stuck(self, waited_s: float) -> bool:
         return self._slots.is_stuck(waited_s)
 
