@@ -7,7 +7,8 @@ Each line is a JSON object with a ``kind``:
 - ``heal``: the island loaded the hub's state instead of replaying results.
 - ``apply``: after ``step``, it applied the result of ``slot``: takers, participants, weights, digest and any
   amendments that the slot has adopted.
-- ``send``: after ``step``, it sent ``fragment``: base version, steps, tokens and proposed amendments.
+- ``send``: after ``step``, it sent ``fragment``: base version, steps, tokens and proposed amendments, and
+  ``is_carried`` for the delta of an outage.
 - ``discard``: after ``step``, it discarded its unsent progress, because some of its work was too stale.
 - ``jump``: after ``step``, it continued from the hub's step ``to``.
 - ``correct``: after a rejection, it used the requested ``lr_scale`` before the run did.

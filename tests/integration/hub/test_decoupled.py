@@ -37,6 +37,7 @@ from torchtitan_diloco.net.hub_commands import RemoteAmendments
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.semi_sync import live_config
+from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway
 from torchtitan_diloco.store.tape import has_fused_rda, read_script, read_tape
 
 ENDLESS = 100_000
@@ -110,6 +111,7 @@ def test_a_replay_with_other_timing_gives_the_same_bits(
     amendment = {"1": {"semi_sync.sync_every": 4, "semi_sync.outer.lr": 0.5}}
     with serving(None, log_size=1000) as hub, monkeypatch.context() as patch:
         patch.setattr(live_config, "asked", lambda folder: amendment)
+        patch.setattr(Gateway, "carries_outage", lambda _, index, slot: 0 < slot < 8)
         islands = start(config_of(3, **settings), 60, *[hub.url] * 3)
         train(islands, lambda: islands[0].step >= 20)
         RemoteAmendments(hub.url).request({"semi_sync.outer.momentum": 0.5})
@@ -126,7 +128,7 @@ def test_a_replay_with_other_timing_gives_the_same_bits(
         [line | {"asked": {}} if line["kind"] == "send" else line for line in read_tape(str(folder), 2)]
         for folder in (tmp_path / "again", tmp_path)
     )
-    assert again == first
+    assert again == first and any(line.get("is_carried") for line in first)
     config.outer = OuterConfig(lr=0.1)
     with serving(None, script=script) as hub, pytest.raises(UserError, match="differs from the tape"):
         train(start(config, 60, *[hub.url] * 3, folder=tmp_path / "other"))

@@ -433,7 +433,9 @@ class QuorumRounds(RoundPolicy):
             self._inbox.remove(member, each)
             # A dropped delta gets a receipt too, or its island would send it again.
             slot.numbers[member.island] = each.header.slot
-            slot.headers[member] = self._without_settled_samples(each.header)
+            # A stale delta has missed merges, so the outage was only its island's. It gets its discount instead.
+            is_carried = each.header.is_carried and not self._staleness(each.header)
+            slot.headers[member] = replace(self._without_settled_samples(each.header), is_carried=is_carried)
             is_rejected = member in outliers and _rejects(each.header)
             if member.island in contested or is_rejected:
                 continue

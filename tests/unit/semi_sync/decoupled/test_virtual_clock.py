@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from harness.virtual_run import VirtualRun
+from harness.virtual_run import ScriptedClient, VirtualRun
 from tests.helpers.decoupled import WIDTH, Toy, config_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, OuterConfig
@@ -172,6 +172,26 @@ def test_a_dropped_delta_is_lost_and_its_samples_are_read_again(tmp_path: Path) 
     lost_steps = run.islands[2].loop.token_account.counts().lost["stale"] // 30
     assert report.ok and lost_steps >= 8 and epoch.lost == 0
     assert epoch.consumed == sum(toy.trained for toy in toys) - lost_steps
+
+
+@pytest.mark.parametrize(
+    "delayed, is_cut_off, is_averaged",
+    [({0, 1}, True, True), ({0, 1}, False, False), ({1}, True, False)],
+    ids=["the hub's outage", "slow links", "one island's outage"],
+)
+def test_only_the_long_deltas_of_the_hub_s_outage_are_averaged(monkeypatch, delayed, is_cut_off, is_averaged):
+    def upload_s(header):
+        return 40 if header.island in delayed and header.slot == 1 else 0.1
+
+    def is_silent(client):
+        is_delayed = 40 in client._uploads_s.values()
+        return is_cut_off and is_delayed and 20 < client.network.clock.now < 50
+
+    monkeypatch.setattr(ScriptedClient, "is_cut_off", property(is_silent))
+    run, _ = simulate(config_of(2, fragments=1), 90, [1, 1], upload_s=upload_s)
+    longest = max(run.records, key=lambda record: record.tokens)
+    assert longest.tokens > 2 * run.records[0].tokens
+    assert [record for record in run.records if record.is_carried] == [longest] * is_averaged
 
 
 def test_an_island_recovers_from_non_finite_weights(tmp_path: Path) -> None:

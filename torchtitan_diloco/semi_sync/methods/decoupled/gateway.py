@@ -1,6 +1,7 @@
 """The gateway's part of a decoupled island: decide what to apply and send, and account for every delta."""
 
 import logging
+from collections import Counter
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
@@ -18,6 +19,7 @@ from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import averaged_names
 from torchtitan_diloco.outer.history.amendments import Amendment, Changes
 from torchtitan_diloco.outer.history.lineage import have_diverged
+from torchtitan_diloco.outer.outage import is_carried
 from torchtitan_diloco.outer.outcome import Failure
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import Header
@@ -148,6 +150,7 @@ class Gateway:
         self._bases = [state.version for state in self.outer.states]
         self._sent: dict[int, Sent] = {}
         self._restored_at: dict[int, int] = {}  # ``Header.restored_at`` of each fragment's unsent progress
+        self._offline_steps: Counter[int] = Counter()  # those of its steps that the hub was away for
         self._step = step  # as last reported to the hub
         self._stepped: float | None = None
         self._step_time = UsualDuration()
@@ -178,7 +181,9 @@ class Gateway:
         return self.session.state
 
     def stepped(self, now: float) -> None:
-        """Update the step time. The first step, which includes compilation, does not count."""
+        """Note an inner step. The first one, which includes compilation, does not count for the step time."""
+        if self.transport.is_cut_off:
+            self._offline_steps.update(self._all_fragments())
         if self._stepped is not None:
             self._step_time.add(now - self._stepped)
             if not self.transport.is_cut_off:
@@ -346,6 +351,10 @@ class Gateway:
     def amendments_for(self, slot: int) -> dict[str, Changes]:
         return self.loop.amendments_for(slot)
 
+    def carries_outage(self, index: int, slot: int) -> bool:
+        """Return whether a fragment's unsent progress is that of an outage. A slow link's long deltas are not."""
+        return is_carried(self._offline_steps[index], self.loop.own_interval(slot))
+
     def choose_correction(self, scale: float) -> float:
         """Return the lower ``lr_scale`` that the island takes, or 0, and record it on the tape."""
         if scale:
@@ -403,7 +412,9 @@ class Gateway:
         if delta is None:
             header = replace(header, steps=0, tokens=0)
         else:
-            header = replace(header, restored_at=self._restored_at.pop(index, None))
+            restored_at = self._restored_at.pop(index, None)
+            header = replace(header, restored_at=restored_at, is_carried=self.carries_outage(index, slot))
+            del self._offline_steps[index]
         # The following steps build on this delta, so they are on time for the version that merges it.
         self._bases[index] = state.version + 1
         self._forecast.sent(index, state.version)
@@ -426,7 +437,8 @@ class Gateway:
         sent.submitted = loop.data_path.submit(submit)
         self._sent[index] = sent
         counts = {"base": header.version, "steps": header.steps, "tokens": header.tokens}
-        self.tape.write("send", step, fragment=index, **counts, asked=header.asked)
+        carried = {"is_carried": True} if header.is_carried else {}
+        self.tape.write("send", step, fragment=index, **counts, **carried, asked=header.asked)
 
     def _submit(self, sent: Sent, content: Content, earlier: Sent | None) -> None:
         """Compute, measure, encode and upload a delta. Runs on the data path.
@@ -477,6 +489,7 @@ class Gateway:
         """Record that a fragment was overwritten with its anchor."""
         self._bases[index] = self.outer.states[index].version
         self._restored_at.pop(index, None)
+        del self._offline_steps[index]
 
     # ---- stopping and resuming -------------------------------------------------------------------------------------
 

@@ -78,6 +78,9 @@ class ReplayGateway(Gateway):
         )
         return dict(sent["asked"]) | dict(next(consumers, {}).get("asked", {}))
 
+    def carries_outage(self, index: int, slot: int) -> bool:
+        return any(line["fragment"] == index and line.get("is_carried") for line in self._recorded("send"))
+
     def choose_correction(self, scale: float) -> float:
         recorded = next((line["lr_scale"] for line in self._recorded("correct")), 0.0)
         return super().choose_correction(recorded)
