@@ -108,6 +108,15 @@ class Scenario:
         )
 
     @property
+    def judged(self):
+        """The sites whose steps must all reach the model, by id.
+
+        Where steps end the run, the others cannot both train on without a site that is cut off and keep its steps for it.
+        """
+        is_left_out = self.fault != "outage" and not self.has_budget
+        return {i: site for i, site in enumerate(self.sites) if not (is_left_out and i == self.victim)}
+
+    @property
     def tokens(self):
         """The run's tokens: about ``STEPS`` steps of the sites that are there at its end."""
         if not self.has_budget:
@@ -263,7 +272,7 @@ class LearningRun:
         def observe_send(account, index, number, tokens, *more):
             island = account._trace.island
             steps = self._sites[island].learner.shared.steps
-            if index == 0:
+            if index == 0 and island in self._scenario.judged:
                 self._sent[island, number] = steps[
                     len(steps) - tokens // self._scenario.sites[island].batch_size :
                 ]
@@ -281,7 +290,7 @@ class LearningRun:
         interval_tokens = EVERY * sum(site.batch_size for site in self._scenario.sites)
 
         def observe(state, slot, index, advance, participants, tokens, *more):
-            if tokens > 3 * interval_tokens and self._scenario.method == "diloco":
+            if tokens > 3 * interval_tokens:
                 stretch = math.sqrt(advance.norms.update_sq / advance.norms.delta_sq)
                 self._learned.overshoot = max(self._learned.overshoot, stretch - 1)
             return commit(state, slot, index, advance, participants, tokens, *more)
@@ -361,11 +370,10 @@ def learn(folder, scenario, path, *, is_disturbed):
 
 def differences(scenario, usual, disturbed):
     """Describe how a run with the scenario's fault has learned otherwise than the ``usual`` one, by kind."""
-    total = scenario.tokens
+    sites = scenario.judged.values()
+    total = scenario.tokens if scenario.has_budget else STEPS * sum(site.batch_size for site in sites)
     # A site that joins or leaves makes the sync intervals unequal, and the largest counts.
-    interval = EVERY * sum(
-        site.batch_size / (site.slowness if scenario.has_budget else 1) for site in scenario.sites
-    )
+    interval = EVERY * sum(site.batch_size / (site.slowness if scenario.has_budget else 1) for site in sites)
     figures = {
         "rejected": (disturbed.rejected + usual.rejected, 0),
         "missing tokens": (min(total, usual.tokens) - disturbed.tokens, TOKEN_INTERVALS * interval),
