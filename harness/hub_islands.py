@@ -78,6 +78,7 @@ class HubIsland:
     patience_s: float = 60.0
     found: str = "wait_all"
     steps: int = 4000
+    carried_slots: tuple[int, ...] = ()
     defaults: RunDefaults = field(default_factory=RunDefaults)
     state: OuterState = field(init=False)
     statuses: list[tuple[int, str]] = field(default_factory=list)
@@ -117,6 +118,7 @@ class HubIsland:
         header = Header(
             self.island, slot, fragment, held.version, held.digest, held.lineage, held.tokens, steps,
             10 * steps, True, {f"a/{self.island}": slot + 1}, {}, {"a": "0-9"}, False, generation=self.state.generation,
+            is_carried=slot in self.carried_slots,
         )  # fmt: skip
         payload = self.wire.encode(fragment, slot, Flat(delta_of(self.island, slot, self.sizes[fragment])))
         self.transport.offer(header, payload, self.state.outer_step(fragment, slot))

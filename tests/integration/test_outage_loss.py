@@ -11,7 +11,7 @@ import pytest
 import tomli_w
 
 from harness.hub_islands import RUN
-from harness.real_run import CONFIG, HandStarted
+from harness.real_run import CONFIG, HandStarted, RunFolder
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.data.preparing.prepare import prepare
@@ -47,15 +47,18 @@ def settings_of(text: Path, seed: int) -> dict[str, Any]:
     return settings
 
 
-def train(folder: Path, settings: dict[str, Any], path: str, outage_at: float | None) -> tuple[float, int]:
+def train(
+    folder: Path, settings: dict[str, Any], path: str, outage_at: float | None, ranks: int = 1
+) -> tuple[float, int]:
     """Return the final model's held-out loss and its tokens.
 
     The outage freezes the hub. The sites' own connections outlast a Lighthouse, so on that path it freezes site 1.
     """
     folder.mkdir()
+    has_hub = path != "lighthouse"
     with ExitStack() as stack:
-        if path == "hub":
-            hub = HubProcess(folder)
+        if has_hub:
+            hub = HubProcess(folder, workers=2 if path == "hub with workers" else 0)
             stack.callback(hub.kill)
             hub.start()
             settings = settings | {"transport": {"kind": "hub", "urls": [hub.url]}}
@@ -63,18 +66,22 @@ def train(folder: Path, settings: dict[str, Any], path: str, outage_at: float | 
             lighthouse = stack.enter_context(LighthouseProcess(folder, heartbeat_s=60.0))
             settings = settings | {"lighthouse": settings["lighthouse"] | {"address": lighthouse.address}}
         (folder / "sites.toml").write_text(tomli_w.dumps(settings))
-        jobs = [HandStarted(folder, folder / "sites.toml", "--island.id", str(i), name=RUN) for i in (0, 1)]
+        jobs = [
+            HandStarted(folder, folder / "sites.toml", "--island.id", str(i), ranks=ranks, name=RUN)
+            for i in (0, 1)
+        ]
         for job in jobs:
             stack.callback(job.stop)
         first = jobs[0]
         if outage_at is not None:
             first.until(lambda: first.step(0) >= outage_at * STEPS)
-            frozen = hub._process if path == "hub" else first.trainers(1)[0]
+            frozen = hub._process if has_hub else first.trainers(1)[0]
             frozen.send_signal(signal.SIGSTOP)
-            _let_train(first, steps=STEPS // 4 * (1 if path == "hub" else 2))
+            _let_train(first, steps=STEPS // 4 * (1 if has_hub else 2))
             frozen.send_signal(signal.SIGCONT)
         assert [job.end() for job in jobs] == [0, 0]
     assert not any(first.events(island, "outlier") for island in (0, 1))
+    assert first.common_digests()
     return first.events(0, "validation")[-1]["loss"], first.events(0, "round")[-1]["total_tokens"]
 
 
@@ -101,3 +108,16 @@ def test_an_outage_of_a_quarter_of_the_run_costs_under_one_percent_of_the_loss(p
     for loss, tokens in results.values():
         assert tokens == pytest.approx(usual_tokens, abs=2 * 2 * EVERY * STEP_TOKENS)
         assert loss < 1.01 * usual_loss
+
+
+@pytest.mark.timeout(400)
+def test_sites_of_two_ranks_and_a_hub_with_workers_average_an_outage(text, tmp_path):
+    settings = settings_of(text, seed=1)
+    settings["training"] |= {"local_batch_size": BATCH // 2, "steps": STEPS // 2, "tokens": BUDGET // 2}
+    settings["island"] = {"gateways": 2}
+    train(tmp_path / "run", settings, "hub with workers", outage_at=0.15, ranks=2)
+    rounds = RunFolder(tmp_path / "run" / "outputs" / RUN).events(0, "round")
+    carried = [each for each in rounds if each["tokens"] > 2 * 3 * EVERY * STEP_TOKENS]
+    assert carried
+    for each in carried:
+        assert each["update_norm"] == pytest.approx(each["delta_norm"], rel=1e-3)

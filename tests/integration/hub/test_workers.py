@@ -9,7 +9,7 @@ import psutil
 import pytest
 import torch
 
-from harness.hub_islands import RUN, HubIsland, together
+from harness.hub_islands import RUN, HubIsland, delta_of, together
 from tests.golden.hub_run import HubRun
 from tests.golden.island import Case, Plan
 from tests.helpers.hub_process import HubProcess
@@ -133,6 +133,25 @@ def test_nothing_is_lost_with_a_worker_or_the_coordinator_in_the_middle_of_a_slo
         undisturbed = start("undisturbed", codec)
         undisturbed.slots(14)
         same(one, undisturbed.end()[0])
+
+
+@pytest.mark.timeout(180)
+def test_workers_average_a_carried_delta_and_replay_it_so_after_a_crash(start: Callable[..., Run]) -> None:
+    run = start("spread", PLAIN, workers=2, save_every=100)
+    run.islands[1].carried_slots = (4,)
+    run.slots(4)
+    before = run.islands[0].state.states[0].anchor.clone()
+    run.slots(5)
+    held = run.islands[0].state.states[0]
+    mean = (delta_of(0, 4, SIZES[0]) + delta_of(1, 4, SIZES[0])) / 2
+    torch.testing.assert_close(held.anchor, before - mean)
+    assert not held.momentum.any()
+    run.hub.kill()
+    run.hub.start()
+    run.slots(9)
+    one, other = run.end()
+    assert [status for _, status in one.statuses] == ["committed"] * 9 and not one.heals
+    same(one, other)
 
 
 @pytest.mark.timeout(120)
