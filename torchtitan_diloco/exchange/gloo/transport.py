@@ -10,7 +10,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
-from torchtitan_diloco.exchange.gloo.membership import Peer
+from torchtitan_diloco.exchange.gloo.peers import Peer
 from torchtitan_diloco.exchange.gloo.slot_exchange import SlotExchange
 from torchtitan_diloco.exchange.gloo.state_transfer import Handover, StateTransfer
 from torchtitan_diloco.exchange.transport import (
@@ -127,6 +127,10 @@ class GlooTransport(Transport):
     def fastest_peer(self, step_s: float) -> Pace | None:
         self._step_s = step_s
         return self._connection.fastest_peer()
+
+    @property
+    def lacks_coordinator(self) -> bool:
+        return self._connection.membership.lost_since is not None
 
     def is_stuck(self, waited_s: float) -> bool:
         return self._slots.is_stuck(waited_s)

@@ -18,7 +18,9 @@ from starlette.routing import Route
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import HubRefusal, UserError, WrongToken, drop_tracebacks
 from torchtitan_diloco.exchange.gloo.control_plane import TICKET
-from torchtitan_diloco.exchange.gloo.membership import GONE, Membership, Peer, require_no_other_token
+from torchtitan_diloco.exchange.gloo.membership import Membership
+from torchtitan_diloco.exchange.gloo.peers import GONE, Peer
+from torchtitan_diloco.exchange.gloo.sync_replicas import require_no_other_token
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox, take
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
@@ -39,7 +41,8 @@ from torchtitan_diloco.net.http.server import http_server, problem, rejection
 from torchtitan_diloco.net.hub_protocol import THIS_RELEASE, Problem
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, STATUS, Handler, InboxRoutes, key_of
-from torchtitan_diloco.net.marks import RESET_PROGRESS, read_progress
+from torchtitan_diloco.net.mark_ids import read_progress
+from torchtitan_diloco.net.marks import RESET_PROGRESS
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.tokens import RunKey, is_same_proof
 from torchtitan_diloco.outer.quorum import Member
@@ -231,12 +234,12 @@ class DirectMailbox(HttpMailbox):
 
     def record_turn(self, turn: int) -> None:
         self._members.update(slot=turn)
-        self._members.marks_progress = True
+        self._members.progress.is_enabled = True
 
     def last_turns(self) -> dict[int, int]:
         # An island marks at most every five minutes until it leaves, so its quorum request is more recent.
         present = {peer.island: peer.slot for peer in self._members.peers if peer.slot}
-        return read_progress(self._members.address, self._run_id, self._members.key) | present
+        return read_progress(self._members.link.address, self._run_id, self._members.key) | present
 
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
         return take(self._inbox, Address(peer, self.status.member, turn, topic), wait_s)
