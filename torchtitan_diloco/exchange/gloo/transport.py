@@ -130,7 +130,7 @@ class GlooTransport(Transport):
 
     @property
     def lacks_coordinator(self) -> bool:
-        return self._connection.membership.lost_since is not None
+        return self._connection.membership.link.lost_since is not None
 
     def is_stuck(self, waited_s: float) -> bool:
         return self._slots.is_stuck(waited_s)
