@@ -8,7 +8,6 @@ equal on all recipients of a quorum and changes on every renewal.
 import hashlib
 import json
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.errors import UserError
@@ -19,9 +18,6 @@ from torchtitan_diloco.outer.history.rollback import standing, unpack
 from torchtitan_diloco.outer.outage import ActivityReport
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.slots import Pace
-
-if TYPE_CHECKING:
-    pass
 
 GONE = ("left", "lost")
 """Phases of islands that have announced their departure."""

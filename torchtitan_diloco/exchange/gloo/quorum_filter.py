@@ -2,13 +2,9 @@
 
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from torchtitan_diloco.exchange.gloo.peers import GONE, Peer, start_of
 from torchtitan_diloco.util.runtime import time
-
-if TYPE_CHECKING:
-    pass
 
 logger = logging.getLogger(__name__)
 

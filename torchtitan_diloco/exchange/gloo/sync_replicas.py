@@ -2,15 +2,11 @@
 
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.net.lighthouse_page import replica_ages
 from torchtitan_diloco.net.tokens import RunKey
-
-if TYPE_CHECKING:
-    pass
 
 READ_REPLICAS_S = 10.0  # to read the Lighthouse's list of replicas
 _SYNC_REPLICA = re.compile(r"island_(\d+):sync-(\w+):")
