@@ -18,11 +18,12 @@ from harness.links import Https
 from harness.sites import LinkedSite
 from tests.helpers.leasing_sites import ELASTIC
 from tests.helpers.liveness.campaign import GlooSite
-from tests.helpers.liveness.convex import SOURCES, ConvexLearner, rate_at
+from tests.helpers.liveness.convex import DECAY_RATIO, SOURCES, ConvexLearner, rate_at
 from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, GlooNetwork
 from tests.helpers.liveness.search import with_defaults
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.reading import walk
+from torchtitan_diloco.outer.outage import HUNG_INTERVALS
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
 
@@ -35,10 +36,15 @@ LIMIT_STEPS = 20 * STEPS
 """Every run must end within the time of this many steps."""
 TOKEN_INTERVALS, STAGE_INTERVALS = 2, 3
 """The sync intervals by which the tokens of the run and of its stage may differ. Both end at a slot, one interval late."""
+RATE_PER_INTERVAL = EVERY / (DECAY_RATIO * STEPS)
+"""The share of the peak learning rate that the decay passes in one sync interval."""
 RATE_ERROR = 0.2
-"""Of the peak learning rate. The decay passes 0.11 in each sync interval."""
-LOSS_RISE = 0.05
-"""The convex model stays far from its best loss, so it is several times as sensitive to lost progress as a real one."""
+"""Of the peak learning rate."""
+LOSS_RISE = 0.06
+"""The convex model is several times as sensitive to lost progress as a real one, because it stays far from its best loss.
+
+The deltas of its flattest directions are also too small for int4, so those stop once an outage has restarted the momentum.
+"""
 OVERSHOOT = 0.01
 """The share by which an outer step may take the anchor past the islands' mean after an outage."""
 
@@ -115,6 +121,18 @@ class Scenario:
         """
         is_left_out = self.fault != "outage" and not self.has_budget
         return {i: site for i, site in enumerate(self.sites) if not (is_left_out and i == self.victim)}
+
+    @property
+    def rate_limit(self):
+        """The most by which the fault may move the learning rate, as a share of its peak.
+
+        The others count on a hung site's tokens until they go on without it, after two of their own sync intervals.
+        """
+        if self.fault != "hang":
+            return RATE_ERROR
+        speeds = [site.batch_size / site.slowness for site in self.sites]
+        intervals = HUNG_INTERVALS * max(site.slowness for site in self.sites)
+        return max(RATE_ERROR, RATE_PER_INTERVAL * intervals * speeds[self.victim] / sum(speeds))
 
     @property
     def tokens(self):
@@ -379,7 +397,7 @@ def differences(scenario, usual, disturbed):
         "missing tokens": (min(total, usual.tokens) - disturbed.tokens, TOKEN_INTERVALS * interval),
         "surplus tokens": (disturbed.tokens - max(total, usual.tokens), TOKEN_INTERVALS * interval),
         "stage": (abs(usual.staged - disturbed.staged), STAGE_INTERVALS * interval),
-        "rate": (disturbed.rate_error(total) - usual.rate_error(total), RATE_ERROR),
+        "rate": (disturbed.rate_error(total) - usual.rate_error(total), scenario.rate_limit),
         "loss": (disturbed.loss / usual.loss - 1, LOSS_RISE),
         "overshoot": (disturbed.overshoot, OVERSHOOT),
     }
