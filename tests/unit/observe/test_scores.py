@@ -277,6 +277,27 @@ def test_the_alert_for_missing_scores_lasts_until_the_command_is_repeated_for_th
     assert calls.read_text().split() == ["1:", "2:"]
 
 
+def test_publish_takes_only_a_step_that_lacks_its_scores(tmp_path, monkeypatch, capsys):
+    (tmp_path / "run").mkdir()
+    site = Island(tmp_path / "run")
+    EventLog(0).start().join().train(40).write(site.run)
+    monkeypatch.setattr(publish_command, "stop_requests", lambda: SimpleNamespace(count=0))
+    monkeypatch.setattr(milestone_programs, "_export_command", lambda one: ["mkdir", str(export_of(one))])
+    (site.place / "milestones" / "command.json").write_text("{}")
+
+    def run(script, *options):
+        settings = [f"--job.dump_folder={tmp_path}", "--job.name=run", "--milestones.export=true"]
+        command = ["--milestones.command", json.dumps(["sh", "-c", script, "{scores}"])]
+        return dispatch(["publish", str(site.run / "config.toml"), *options, *settings, *command])
+
+    assert run(f'[ "$DILOCO_MILESTONE_STEP" = 20 ] || {BY_STEP}') == 1
+    assert "the scores of step 20 are still missing" in capsys.readouterr().out
+    assert run(BY_STEP, "--step", "30") == 2
+    assert "give one of 20, or leave it out" in " ".join(capsys.readouterr().err.split())
+    assert run(BY_STEP, "--step", "20") == 0
+    assert site.shown() == [10, 20, 30, 40]
+
+
 def test_an_oversized_file_is_not_read(tmp_path):
     with open(tmp_path / "scores.json", "wb") as file:
         file.truncate(MOST_BYTES << 12)
