@@ -1,12 +1,13 @@
 """`torchtitan-diloco branch`: the file that it writes, what that trains on, and the folders of the hub and the sites."""
 
 import json
+import re
 import shutil
 import socket
 import tomllib
 import zipfile
 from collections import Counter
-from contextlib import chdir
+from contextlib import chdir, closing
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,10 @@ from torchtitan_diloco.observe.milestone_programs import _export_command
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.views.completion import budget_fields, stage_fields
-from torchtitan_diloco.store.milestones import list_milestones
+from torchtitan_diloco.store.events import Trace
+from torchtitan_diloco.store.folder import step_folders, step_of
+from torchtitan_diloco.store.milestones import MilestoneWriter, list_milestones
+from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 
@@ -158,7 +162,9 @@ def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has
     used = events(Path("outputs/many/island-0"), "mixture")[-1]["weights"]
     shares = {name: weight / sum(used.values()) for name, weight in used.items()}
     with_corpora = branch("--at 512 --cooldown 1280", "many.toml")["data"]
-    assert "can pass the run's data.max_epochs of 0.14" in capsys.readouterr().out
+    said = capsys.readouterr().out
+    assert "can pass the run's data.max_epochs of 0.14" in said
+    announced = {name: float(epochs) for name, epochs in re.findall(r"(web|sums) has about (0\.\d+)", said)}
     for corpus in ("web", "math"):
         shutil.rmtree(corpus)
     assert dispatch(["branch", "many.toml", "--at", "512", "--cooldown", "1280", "-o", "at_hub.toml"]) == 0
@@ -168,6 +174,8 @@ def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has
     assert sums / (web + sums) == pytest.approx(shares["sums"])
     train("anneal.toml")
     assert shares_read() == pytest.approx(shares, abs=0.03)
+    reached = {row.path: row.consumed / row.samples for row in audit_run([Path("outputs/anneal")]).epochs}
+    assert announced == pytest.approx({"web": reached["web"], "sums": reached["math"]}, rel=0.1)
 
 
 def test_longer_sequences_come_from_the_same_corpora(capsys):
@@ -194,6 +202,18 @@ def test_a_branch_first_reads_the_samples_that_its_run_has_left_in_an_epoch():
     train("anneal.toml")
     report = audit_run([Path("outputs/anneal")])
     assert report.ok and [(row.samples, row.consumed) for row in report.epochs] == [(63, 63), (63, 1)]
+
+
+def test_a_site_that_was_away_does_not_take_a_much_later_state_for_the_tokens_that_it_has_missed(capsys):
+    shutil.rmtree(MILESTONES)
+    newest = step_folders(MILESTONES.parent)[-1]
+    writer = MilestoneWriter(MILESTONES, interval=5, keep=2, tokens=512)
+    with closing(Trace(Path("away"), 0, "away")) as trace:
+        IslandMilestones(writer, int, trace, keeps_marks=True).keep_final(step_of(newest))
+    assert [one.marks for one in list_milestones(MILESTONES)] == [range(192, 1025)]
+    assert dispatch(["branch", "main.toml", "--at", "512", "--cooldown", "1K"]) == 2
+    assert "no such state" in printed(capsys)
+    branch("--at 1024 --cooldown 1K")
 
 
 def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there():

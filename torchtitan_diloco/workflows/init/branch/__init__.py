@@ -20,7 +20,7 @@ from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.store.pins import pin
 from torchtitan_diloco.workflows.check import findings
-from torchtitan_diloco.workflows.init.branch.data import lengthen_sequences, set_mixture
+from torchtitan_diloco.workflows.init.branch.data import lengthen_sequences, note_dropped_cap, set_mixture
 from torchtitan_diloco.workflows.init.branch.document import BranchDraft
 from torchtitan_diloco.workflows.init.branch.origin import choose_origin
 from torchtitan_diloco.workflows.init.branch.places import move_apart
@@ -81,7 +81,9 @@ def write_branch(file: Path, request: Request) -> tuple[Resolved, list[str]]:
         set_length(draft, point, origin.progress, request.cooldown, request.cooldown_steps, trial)
         if file.is_dir():  # its copy of the settings has every key
             draft.drop_defaults(trial)
-        _require_fit(draft.load(trial))
+        branch = draft.load(trial)
+        _require_fit(branch)
+        note_dropped_cap(draft, point, branch.config)
         draft.write()
         undo.pop_all()
     return load_config(request.output), [*draft.remarks, *_cautions(run, request.output)]

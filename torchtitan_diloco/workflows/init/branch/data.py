@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from collections.abc import Sequence
 from difflib import get_close_matches
+from typing import NamedTuple
 
 from torchtitan_diloco.config.parsing.reader import for_island, island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -61,10 +62,29 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None) -> No
     draft.weights = weights
     read = {name: weight for name, weight in by_name.items() if weight}
     draft.remarks.append(f"It trains on {describe_weights(read)}.")
-    if view.data.max_epochs and not is_configured:
-        draft.remarks.append(
-            f"These weights stay as they are, so a source can pass the run's data.max_epochs of {view.data.max_epochs:g}."
-        )
+
+
+def note_dropped_cap(draft: BranchDraft, point: BranchPoint, branch: RunConfig) -> None:
+    """Say that the run's ``data.max_epochs`` does not hold for the ``branch``, and which sources will pass it."""
+    cap = draft.run.data.max_epochs
+    if not (cap and draft.weights) or branch.data.max_epochs:
+        return
+    view = _recording_island(draft.run, point)
+    tokens = branch.training.cooldown_tokens or (branch.training.tokens or 0) - (point.merged_tokens() or 0)
+    reads = _reads(point, view)
+    passing = []
+    for name, path, weight in zip(
+        stage_names(view.data.sources), view.data.paths, draft.weights, strict=True
+    ):
+        if weight and path in reads:
+            added = tokens * weight / sum(draft.weights) / view.training.seq_len
+            epochs = (reads[path].sequences + added) / reads[path].per_epoch
+            if epochs > cap:
+                passing.append(f"{name} has about {epochs:.3g} epochs")
+    remark = f"These weights stay as they are, so a source can pass the run's data.max_epochs of {cap:g}."
+    if passing:
+        remark += f" By the branch's end, {', '.join(passing)}. Lower such a weight with --weights."
+    draft.remarks.append(remark)
 
 
 def _recording_island(run: RunConfig, point: BranchPoint) -> RunConfig:
@@ -135,19 +155,31 @@ def _shrink_batches(draft: BranchDraft, factor: int) -> None:
 def _describe_repeats(draft: BranchDraft, point: BranchPoint) -> str:
     """Longer sequences come in another order, so each source repeats the share of it that the run has read."""
     view = _recording_island(draft.run, point)
-    settings = point.settings()
-    positions, _ = point.positions() or ({}, {})
-    read = Counter[str]()
-    for stream, position in positions.items():
-        read[split(stream)[0]] += position
-    epochs = {}
-    corpora = recorded_corpora(point, view.data.paths)
-    for path, name in recorded_names(point, view.data.paths).items():
-        sequences = corpora[path]["sequences"]
-        epochs[path] = read[name] / training_sequences(sequences, settings["data"]["held_out"])
+    epochs = {path: read.sequences / read.per_epoch for path, read in _reads(point, view).items()}
     weights = draft.weights or estimated_weights(view)
     if not (epochs and any(weights)):
         return ""
     repeated = [min(1.0, epochs.get(path, 0.0)) for path in view.data.paths]
     share = math.sumprod(weights, repeated) / sum(weights)
     return f"They get a new order, so the run has already trained on about {share:.0%} of their text."
+
+
+class _Read(NamedTuple):
+    """The ``sequences`` that a run has read of a source, whose training part has ``per_epoch`` of them."""
+
+    sequences: int
+    per_epoch: int
+
+
+def _reads(point: BranchPoint, view: RunConfig) -> dict[str, _Read]:
+    """Return, by path, what the run has read of each of an island's sources that the origin records."""
+    settings = point.settings()
+    positions, _ = point.positions() or ({}, {})
+    read = Counter[str]()
+    for stream, position in positions.items():
+        read[split(stream)[0]] += position
+    corpora = recorded_corpora(point, view.data.paths)
+    return {
+        path: _Read(read[name], training_sequences(corpora[path]["sequences"], settings["data"]["held_out"]))
+        for path, name in recorded_names(point, view.data.paths).items()
+    }

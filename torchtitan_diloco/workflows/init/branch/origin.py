@@ -50,7 +50,9 @@ def choose_origin(config: RunConfig, at: int | None, step: int | None) -> Origin
         found = [one for one in (*checkpoints, *milestones) if one.progress == step]
     elif at is not None:
         option = f"--at {at:,}"
-        found = [one for one in milestones if at in one.marks]
+        # A site that was away has passed several marks at once, and its milestone stands only for the last.
+        marked = (one for one in milestones if at in one.marks[-1:])
+        found = sorted(marked, key=lambda one: one.tokens)
         near = (one for one in (*milestones, *checkpoints) if abs(one.tokens - at) <= NEAR * at)
         found += sorted(near, key=lambda one: abs(one.tokens - at))
     else:
