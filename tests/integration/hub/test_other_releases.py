@@ -175,3 +175,24 @@ def test_a_tape_of_release_0_7_with_leases_beyond_the_budget_replays(package_of,
     with local_run(tmp_path, config, *settings, *replay, name="again") as new:
         assert new.end() == 0, new.output + new.errors
     assert new.common_digests() == old.common_digests() and not has_bounded_leases(str(new.path), 0)
+
+
+@pytest.mark.timeout(400)
+def test_a_tape_of_release_1_0_with_a_budget_replays(package_of, corpus, tmp_path):
+    """That release estimated the run's tokens otherwise, which a fine schedule shows in every learning rate."""
+    config = write_config(tmp_path, corpus)
+    settings = [
+        "--transport.kind=hub", "--semi_sync.method=decoupled", "--semi_sync.fragments=2", "--semi_sync.sync_every=4",
+        "--model.n_layers=1", "--training.tokens=2500", "--training.steps=1000", "--lr_scheduler.decay_ratio=0.9",
+        "--debug.pace_step_seconds=0.2",  # both islands must join before the first slot
+    ]  # fmt: skip
+    with (
+        mock.patch.object(real_run, "REPO", package_of("1.0.0")),
+        local_run(tmp_path, config, *settings) as old,
+    ):
+        assert old.end() == 0, old.output + old.errors
+    assert len(old.events(0, "round")) > 8
+    replay = ("--job.name=again", f"--replay={old.path}")
+    with local_run(tmp_path, config, *settings, *replay, name="again") as new:
+        assert new.end() == 0, new.output + new.errors
+    assert new.common_digests() == old.common_digests()

@@ -1,7 +1,24 @@
-"""Give an earlier checkpoint the estimate of the run's tokens. Up to 1.0.0, checkpoints had only the merged tokens."""
+"""Estimate the run's tokens for an earlier checkpoint or tape. Up to 1.0.0, islands kept only the merged tokens."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+
+from torchtitan_diloco.outer.slots import SlotClock
+
+
+def estimate_before_1_1(
+    clock: SlotClock, merged: int, slot: int, step: int, own: Sequence[int], islands: int
+) -> int:
+    """Return the tokens that set the learning rate after ``step`` in a run of those releases, for its replay.
+
+    Args:
+        merged: The run's merged tokens before ``slot``.
+        own: The island's unsent tokens in each fragment.
+    """
+    sent_at = sum(clock.due(each) for each in range(max(0, slot - clock.fragments), slot))
+    if not sent_at or merged <= 1:  # pretrained weights count as one token
+        return merged + max(own) * islands
+    return max(merged + sum(own) // len(own), merged * step * clock.fragments // sent_at)
 
 
 def run_tokens_of(description: Mapping[str, Any], due: Callable[[int], int]) -> Mapping[str, Any]:

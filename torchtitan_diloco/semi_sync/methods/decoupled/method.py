@@ -18,9 +18,11 @@ from torchtitan_diloco.semi_sync.data.leased import DUPLICATE
 from torchtitan_diloco.semi_sync.guard.corrections import Corrections
 from torchtitan_diloco.semi_sync.methods.decoupled.entry import DecoupledEntry
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
+from torchtitan_diloco.semi_sync.methods.decoupled.replay import is_recorded_before_1_1
 from torchtitan_diloco.semi_sync.methods.decoupled.state import DecoupledState
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Progress
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
+from torchtitan_diloco.store.migrations.run_tokens import estimate_before_1_1
 from torchtitan_diloco.util.runtime import in_background, time
 
 EXIT_S = 10.0  # kept free of uploads before the job ends
@@ -66,6 +68,8 @@ class Decoupled(OuterLoop):
         self._awaited: set[int] = set()  # those of them that hold progress
         self._waits = False  # see ``Plan.waits``
         self._checks: list[Future[bool]] = []  # see ``_check_finite``
+        tape = setup.config.decoupled.replay
+        self._replays_mean_rate = bool(tape) and is_recorded_before_1_1(tape, setup.island)
 
     @property
     def _joined_gateway(self) -> Gateway:
@@ -74,6 +78,15 @@ class Decoupled(OuterLoop):
         return self.loop.gateway
 
     # ---- training --------------------------------------------------------------------------------------------------
+
+    def schedule_step(self, step: int) -> int:
+        loop = self.loop
+        if not (self._replays_mean_rate and loop.budget):
+            return super().schedule_step(step)
+        islands = self.setup.config.num_islands
+        merged = loop.run_tokens.merged
+        tokens = estimate_before_1_1(loop.clock, merged, loop.next_slot, step, loop.counters.tokens, islands)
+        return loop.budget.schedule_step(tokens)
 
     def after_inner_step(self, step: int, tokens: int) -> int:
         self.loop.count_step(tokens)

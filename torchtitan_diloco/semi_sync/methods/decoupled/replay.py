@@ -3,14 +3,18 @@
 from collections import defaultdict
 from typing import Any
 
+from packaging.version import Version
+
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.hub_client.follower import HubView
 from torchtitan_diloco.exchange.hub_client.state_transfer import Replayed
+from torchtitan_diloco.observe.reading import latest_event
 from torchtitan_diloco.outer.history.amendments import Changes
 from torchtitan_diloco.semi_sync.loop_state import LoopState
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
 from torchtitan_diloco.semi_sync.session import POLL_S
+from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.store.tape import read_tape
 
 
@@ -27,6 +31,12 @@ def _require_same_start(island: int, recorded: int, step: int) -> None:
     raise UserError(
         f"--replay: the tape of island {island} begins at step {recorded}, but the island is at step {step}; {remedy}"
     )
+
+
+def is_recorded_before_1_1(run: str, island: int) -> bool:
+    """Return whether an island's tape is from a release that estimated the run's tokens at their mean rate."""
+    start = latest_event(RunPaths(run).island(island).events, lambda event: event["event"] == "start")
+    return start is not None and Version(start.get("package_version", "0")).release < (1, 1)
 
 
 class ReplayGateway(Gateway):
