@@ -61,6 +61,7 @@ ASK_S = 2.0  # wait for a response before reporting it as pending
 LOOK_S = 0.25  # folder polling interval
 NOTES_S = 10.0  # heartbeat interval
 AWAITED_S = 300.0  # how long a note vouches for a wait for other islands; the hub repeats it every minute
+SILENT_S = 300.0  # without any of those notes for this long, the hub or the mirror is down
 STAGING = ".incoming"  # where `mirror` keeps the files that rclone is downloading
 
 Answer = dict[str, Any]
@@ -704,6 +705,11 @@ class SpoolTransport(HubTransport):
     def offline_s(self) -> float:
         link = self._connection.link
         return time.monotonic() - link.heard if isinstance(link, SpoolLink) else 0.0
+
+    @property
+    def lacks_coordinator(self) -> bool:
+        # The link answers heartbeats itself, so ``is_cut_off`` never shows an outage.
+        return self.offline_s > SILENT_S
 
     @property
     def address(self) -> str:

@@ -182,7 +182,7 @@ class Gateway:
 
     def stepped(self, now: float) -> None:
         """Note an inner step. The first one, which includes compilation, does not count for the step time."""
-        if self.transport.is_cut_off:
+        if self.transport.lacks_coordinator:
             self._offline_steps.update(self._all_fragments())
         if self._stepped is not None:
             self._step_time.add(now - self._stepped)
@@ -287,7 +287,7 @@ class Gateway:
         clock = self.loop.clock
         slot = self.outer.slot
         # A slow link alone may keep the slots far behind the steps, and is no reason to wait for a stage.
-        delays_stage = self.transport.is_cut_off and self._rules.delays_stage(step, slot)
+        delays_stage = self.transport.lacks_coordinator and self._rules.delays_stage(step, slot)
         if (
             not (delays_stage or self._rules.has_trained_enough(step))
             or self._withholds()
@@ -544,6 +544,9 @@ class Gateway:
         """Record that a fragment's unsent progress includes a delta from the checkpoint."""
         self._bases[delta.fragment] = min(delta.base, self._bases[delta.fragment])
         self._restored_at[delta.fragment] = self.outer.slot
+        # A long outage ends the job, and the checkpoint does not say which steps the hub was away for.
+        if is_carried(delta.steps, self.loop.own_interval(self.outer.slot)):
+            self._offline_steps[delta.fragment] += delta.steps
 
     # ---- accounting ------------------------------------------------------------------------------------------------
 
