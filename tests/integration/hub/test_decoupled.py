@@ -193,6 +193,45 @@ def test_islands_train_through_a_hub_outage(start: Start, tmp_path: Path, restar
     assert all(state.tokens <= trained for state in islands[0].method.outer.states)  # nothing counted twice
 
 
+def test_a_spool_island_takes_only_a_long_silence_for_an_outage(
+    start: Start, tmp_path: Path, monkeypatch: Any
+) -> None:
+    spool = tmp_path / "spool"
+    with serving(tmp_path / "hub", spools=[spool]):
+        (island,) = start(config_of(1), ENDLESS, spool)
+    gateway = island.method.loop.gateway
+    island.run(lambda: island.toy.trained >= 20)
+    assert not gateway.carries_outage(0, 0)
+    monkeypatch.setattr("torchtitan_diloco.exchange.hub_client.spool.SILENT_S", 0.0)
+    island.run(lambda: island.toy.trained >= 40)
+    assert gateway.carries_outage(0, 0)
+
+
+def test_the_next_job_has_the_deltas_of_an_outage_averaged(
+    start: Start, tmp_path: Path, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(Gateway, "poll_uploads", lambda *_: True)
+    config = config_of(1)
+    saved = []
+    with serving(tmp_path / "hub") as hub:
+        islands = (stops,) = start(config, ENDLESS, hub.url)
+        train(islands, lambda: stops.merges_with(0) >= 2)
+    job_end = stops.toy.trained + 40
+    train(islands, lambda: stops.toy.trained >= job_end)
+    stops.method.save_and_leave(lambda: saved.append(copy.deepcopy(stops.method.state())))
+    stops.close()
+    with (
+        serving(tmp_path / "hub", hub.port) as hub,
+        closing(Island(config, ENDLESS, 0, hub.url, tmp_path, incarnation="second")) as resumed,
+    ):
+        resumed.toy.model.load_state_dict(stops.toy.model.state_dict())
+        resumed.method.restore(*saved[0])
+        resumed.join()
+        merges = resumed.merges_with(0)
+        train([resumed], lambda: resumed.merges_with(0) >= merges + 4)
+        assert any(record.is_carried for record in list(hub._hub.run.records.values()))
+
+
 @pytest.mark.parametrize("received, is_late", [(0, False), (1, False), (0, True)])
 def test_a_delta_is_merged_once_if_the_hub_loses_its_slot(
     start: Start, tmp_path: Path, received: int, is_late: bool
