@@ -414,6 +414,9 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self._record_pass(batch, own_share(self, loss))
         for _ in range(backward_passes(self)):
             self.method.after_backward()
+        if self._batch_scale > 1:
+            # The watchdog counts these polls. It would take the first step of a much larger batch for a stall.
+            self.drain.is_set()
         if self.parallel_dims.pp_enabled and self.metrics_processor.should_log(self.step):
             return last_stage_loss(loss, self.parallel_dims, self.pp_has_last_stage)
         return loss
