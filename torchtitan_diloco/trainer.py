@@ -557,6 +557,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if isinstance(self.checkpointer, IslandCheckpointManager):
             self.checkpointer.roll_back(rollbacks, step)
         self.metrics_processor.roll_back(step)
+        if isinstance(self._setup.feed, CorpusDataLoader):
+            self._setup.feed.report_mixture_again()  # `status` discards a mixture of the undone steps
         self.ntokens_seen = self.ntokens_seen * step // max(1, self.step)
 
     def _global_model(self, setup: semi_sync.Setup, reach: float = 0.0) -> AbstractContextManager[None]:

@@ -233,6 +233,10 @@ class CorpusDataLoader(BaseDataLoader):
         names = source_names(tables)
         return {name: self._uncapped.get(table.path, 0.0) for name, table in zip(names, tables, strict=True)}
 
+    def report_mixture_again(self) -> None:
+        """Call ``on_mixture`` before the next batch, even if the weights stay the same."""
+        self._is_reported = False
+
     def _report_mixture(self) -> None:
         if not self._is_reported and len(self.sources) > 1:
             weights = self.mixture()
