@@ -414,9 +414,6 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self._record_pass(batch, own_share(self, loss))
         for _ in range(backward_passes(self)):
             self.method.after_backward()
-        if self._batch_scale > 1:
-            # The watchdog counts these polls. It would take the first step of a much larger batch for a stall.
-            self.drain.is_set()
         if self.parallel_dims.pp_enabled and self.metrics_processor.should_log(self.step):
             return last_stage_loss(loss, self.parallel_dims, self.pp_has_last_stage)
         return loss
@@ -603,7 +600,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self.gradient_accumulation_steps = self.gradient_accumulation_steps // self._batch_scale * scale
         self.tokens_per_step = self.tokens_per_step // self._batch_scale * scale
         self.metrics_processor.tokens_per_step = self.tokens_per_step
-        self._batch_scale = scale
+        self._batch_scale = self.drain.batch_scale = scale
         if isinstance(self._setup.feed, CorpusDataLoader):
             self._setup.feed.batches_per_step = batches_per_step(self)
 

@@ -42,6 +42,8 @@ class DrainFlag:
         self.doing: Phase | Callable[[], Phase] = "start-up"
         self.asked = 0
         """Number of ``is_set`` calls, which serves as the training loop's heartbeat."""
+        self.batch_scale = 1
+        """The stage's factor on the batch, by which the time between those calls grows."""
         self.reason = ""
         self.phase: Phase | UnmergedPhase | None = None
         """This rank's phase when the drain was requested."""

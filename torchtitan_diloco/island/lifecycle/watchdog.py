@@ -40,12 +40,17 @@ class Watchdog:
         self._flag = flag
         self._limit_s = limit_s
         self._asked = flag.asked
+        self._batch_scale = flag.batch_scale
         self._moves = 0
         self._silent_s = self._longest_s = 0.0
 
     def look(self, since_s: float) -> float:
         """Return the stall's duration in seconds if over the limit, else 0. ``since_s`` is the time since the last check."""
         flag = self._flag
+        growth = flag.batch_scale / self._batch_scale
+        self._batch_scale = flag.batch_scale
+        if growth > 1:  # the checks have missed up to ``LOOK_S`` of the longest step
+            self._longest_s = (self._longest_s + LOOK_S) * growth
         if (
             flag.reason or flag.doing in UNLIMITED_PHASES
         ):  # a drain is bounded by its own timeouts and Slurm's limit

@@ -53,6 +53,14 @@ def test_a_loop_that_falls_silent_is_stuck_after_the_limit(loop: Loop) -> None:
     assert loop.is_silent(1000) == pytest.approx(LIMIT_S + LOOK_S)
 
 
+@pytest.mark.parametrize("step_s, scale", [(9, 64), (70, 8)])
+def test_the_first_step_of_a_larger_batch_is_no_stall(loop: Loop, step_s: float, scale: int) -> None:
+    assert loop.works(1000, every_s=step_s) == 0
+    loop.flag.batch_scale = scale
+    assert loop.works(10_000, every_s=step_s * scale) == 0
+    assert 0 < loop.is_silent(10_000) < 6 * step_s * scale
+
+
 @pytest.mark.parametrize("phase", ["start-up", "validation", "checkpoint write"])
 def test_what_may_take_its_time_never_counts(loop: Loop, phase: Phase) -> None:
     loop.works(1000)
