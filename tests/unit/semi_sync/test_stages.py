@@ -169,6 +169,16 @@ def test_amend_changes_only_the_stages_that_have_not_begun(tmp_path: Path) -> No
     assert island.read(110) == {"b": 20, "a": 60}
 
 
+def test_a_begun_stage_stays_if_the_file_retires_the_source_that_it_omits(tmp_path: Path) -> None:
+    island = Island(tmp_path, [{"at_tokens": 200, "weights": {"b": 1.0}, "listed": {"b": 1.0}}])
+    island.read(50)
+    retired: Plan = [{"at_tokens": 200, "weights": {"b": 1.0}}]
+    ask(island.folder, "1-a", {STAGES: retired})
+    island.read(80)
+    assert island.events("error") == []
+    assert island.read(120) == {"a": 20, "b": 20}  # the stage has not begun a second time
+
+
 def test_a_stage_whose_sync_interval_does_not_fit_still_changes_the_mixture(tmp_path: Path) -> None:
     island = Island(tmp_path, [{"at_tokens": 200, "weights": {"b": 1.0}, "sync_every": 500}])
     assert island.read(50) == {"a": 30, "b": 20}

@@ -72,16 +72,30 @@ def plan_request(amendments: Iterable[Amendment], configured: Plan) -> dict[str,
 
 def require_kept(begun: PlannedStage, index: int, plan: Plan) -> None:
     """Raise ValueError unless a new plan has a stage that has ``begun`` at the same ``index``."""
-    if as_written(plan[index : index + 1]) != as_written([begun]):
+    if not any(_has_same_table(begun, stage) for stage in plan[index : index + 1]):
         raise ValueError(
             f"{STAGES}[{index}]: the stage {describe_stage(begun)} has begun, so it and the stages before it must stay "
             "as they are; add a later stage, or use `amend --weights`"
         )
 
 
+def _has_same_table(one: PlannedStage, other: PlannedStage) -> bool:
+    """A stage gains or loses ``listed`` without an edit, as when the file retires the only source that it omits."""
+    if "listed" in one and "listed" in other and one["listed"] != other["listed"]:
+        return False
+    return _table(one) == _table(other)
+
+
+def _table(stage: PlannedStage) -> PlannedStage:
+    """Return what the stage's table says, apart from weights of 0."""
+    table = stage.copy()
+    weights = table.pop("listed", stage["weights"])
+    return table | {"weights": {name: weight for name, weight in weights.items() if weight}}
+
+
 def stage_id(stage: PlannedStage) -> str:
     """Return the id of a stage's amendment. A stage that a new plan changes just as it begins gets another."""
-    content = hashlib.sha256(json.dumps(as_written([stage])[0], sort_keys=True).encode()).hexdigest()[:8]
+    content = hashlib.sha256(json.dumps(_table(stage), sort_keys=True).encode()).hexdigest()[:8]
     return f"stage-{stage['at_tokens']:016d}-{content}"
 
 
