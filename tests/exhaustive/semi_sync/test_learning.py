@@ -3,9 +3,11 @@
 `DILOCO_SEED=N DILOCO_SEEDS=M` runs the M seeds from N on, so a long search can be divided and resumed.
 """
 
+from dataclasses import replace
+
 import pytest
 
-from tests.helpers.liveness.learning import GlooPath, HubPath, Scenario, SitePlan, compare
+from tests.helpers.liveness.learning import OVERSHOOT, GlooPath, HubPath, Scenario, SitePlan, compare, learn
 from tests.helpers.seeds import single_seeds
 
 SMALL = SitePlan(1, 1.0)
@@ -33,6 +35,16 @@ PATHS = {"hub": HubPath, "gloo": GlooPath}
 @pytest.mark.parametrize("case", CASES)
 def test_an_outage_of_the_hub_changes_nothing_that_the_run_learns(tmp_path, case):
     assert compare(tmp_path, CASES[case], HubPath) == {}
+
+
+@pytest.mark.parametrize(
+    "seed, fragments, overlap",
+    [(26, 2, 1), (50, 4, 3)],
+    ids=["slow sites answer late", "some have a delta in flight"],
+)
+def test_decoupled_islands_carry_an_outage_in_one_slot(tmp_path, seed, fragments, overlap):
+    scenario = replace(Scenario.draw(seed), method="decoupled", fragments=fragments, overlap=overlap)
+    assert learn(tmp_path / "run", scenario, HubPath, is_disturbed=True).overshoot < OVERSHOOT
 
 
 @pytest.mark.parametrize("path", PATHS)

@@ -261,6 +261,8 @@ class QuorumRounds(RoundPolicy):
         if self._expects_more(slot):
             window_s = grace_s(times, quorum_at - round_.began, self._overlap, every)
             yield quorum_at + options.grace * window_s
+            if self._carriers(slot):  # they must be merged together with those of the missing islands
+                yield quorum_at + max(longest_s, hub.timeouts.lease_s)
             if self._is_final(slot):
                 yield quorum_at + max(FINAL_GRACE * window_s, hub.timeouts.lease_s)
         # A delta that missed a fragment's last but one slot would take the place of the island's final one.
@@ -372,9 +374,11 @@ class QuorumRounds(RoundPolicy):
     def _missing(self, slot: int) -> list[MemberEntry]:
         """List the live members without a complete submission. A joiner counts once it has a step time, or near the end."""
         complete = self._complete(slot)
-        final = self._is_final(slot + len(self._state.states))
+        counts_all = self._is_final(slot + len(self._state.states))
+        # An island that has rejoined after an outage has yet to report its step time again.
+        counts_all |= any(each.header.is_carried for each in complete.values())
         members = self._membership.alive()
-        return [entry for entry in members if (entry.step_s or final) and entry.member not in complete]
+        return [entry for entry in members if (entry.step_s or counts_all) and entry.member not in complete]
 
     def _expects_more(self, slot: int) -> bool:
         """Whether an island may answer soon. A spool round trip takes longer than any grace window."""
@@ -406,6 +410,36 @@ class QuorumRounds(RoundPolicy):
         """Return the number of the fragment's merges since the anchor on which a delta is based."""
         return self._state.states[header.fragment].version - header.version
 
+    def _carriers(self, slot: int) -> set[Member]:
+        """Return the members whose complete delta for a slot carries an outage that the whole run has had.
+
+        Such a delta has at most missed the merge of the short ones that were in flight when the outage began. A staler
+        one was cut off alone, or comes after the others' long deltas, and gets its discount instead.
+        """
+        marked = {m: each.header for m, each in self._complete(slot).items() if each.header.is_carried}
+        if not marked:
+            return set()
+        fragments = len(self._state.states)
+        records = (record for number, record in sorted(self._run.records.items()) if record.participants)
+        merges = [record for record in records if (slot - record.slot) % fragments == 0]
+        most = 0 if merges and merges[-1].is_carried else 1
+        return {
+            m for m, header in marked.items() if self._is_usable(header) and self._staleness(header) <= most
+        }
+
+    def _early_carriers(self, slot: int) -> set[Member]:
+        """Return the carriers that wait for the fragment's next slot, because this one has another island's short delta.
+
+        That island's long delta is next in its queue. If it came a slot after theirs, it would repeat their progress.
+        """
+        carriers = self._carriers(slot)
+        headers = {member: each.header for member, each in self._complete(slot).items()}
+        has_short = any(self._is_usable(header) and not header.is_carried for header in headers.values())
+        # A stale delta has waited once, and a fragment's last slot is kept for the islands' final deltas.
+        is_too_late = self._is_final(slot + len(self._state.states))
+        is_too_late |= any(self._staleness(headers[member]) for member in carriers)
+        return carriers if has_short and not is_too_late and self._script is None else set()
+
     def _is_usable(self, header: Header) -> bool:
         """Whether a delta has finite work on a recent anchor of this history.
 
@@ -426,6 +460,8 @@ class QuorumRounds(RoundPolicy):
         """Consume the complete submissions and start their merge, or fail the slot if none is usable."""
         slot = self._run.open_slot(number)
         outliers, deferred = self._screen(number)
+        deferred |= self._early_carriers(number)
+        carriers = self._carriers(number)
         complete = {member: each for member, each in self._complete(number).items() if member not in deferred}
         usable = {m.island: each.header for m, each in complete.items() if self._is_usable(each.header)}
         contested = sorted(contested_claims(usable, self._state.leases or Leases(), self._state.positions))
@@ -433,8 +469,7 @@ class QuorumRounds(RoundPolicy):
             self._inbox.remove(member, each)
             # A dropped delta gets a receipt too, or its island would send it again.
             slot.numbers[member.island] = each.header.slot
-            # A stale delta has missed merges, so the outage was only its island's. It gets its discount instead.
-            is_carried = each.header.is_carried and not self._staleness(each.header)
+            is_carried = member in carriers
             slot.headers[member] = replace(self._without_settled_samples(each.header), is_carried=is_carried)
             is_rejected = member in outliers and _rejects(each.header)
             if member.island in contested or is_rejected:
@@ -444,7 +479,8 @@ class QuorumRounds(RoundPolicy):
                 if member not in outliers:
                     self._screening.merged(member, each.header)
                 slot.uploads[member] = each.upload
-                slot.factors[member.island] = self._options.discount(self._staleness(each.header))
+                staleness = 0 if is_carried else self._staleness(each.header)
+                slot.factors[member.island] = self._options.discount(staleness)
         headers = slot.by_island()
         asked = {name: changes for header in headers.values() for name, changes in header.asked.items()}
         dropped = tuple(island for island in headers if island not in slot.factors)
