@@ -3,8 +3,10 @@
 import signal
 import time
 import tomllib
+from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import pytest
@@ -19,6 +21,7 @@ from torchtitan_diloco.data.preparing.prepare import prepare
 STEPS, EVERY, BATCH = 320, 8, 2
 STEP_TOKENS = BATCH * 64
 BUDGET = 2 * STEPS * STEP_TOKENS
+SEEDS = (1, 2, 3)
 OUTAGES = {"in mid-run": 0.35, "over the end": 0.75}
 """The share of the run at which each begins."""
 IDLE_S = 4.0
@@ -38,7 +41,7 @@ def settings_of(text: Path, seed: int) -> dict[str, Any]:
     settings["model"] |= {"n_layers": 1, "dim": 64, "n_heads": 4, "n_kv_heads": 4, "ffn_dim": 128}
     settings["data"] = {"held_out": 0.02, "sources": [{"path": str(text)}]}
     settings["training"] |= {"local_batch_size": BATCH, "steps": STEPS, "tokens": BUDGET}
-    settings["optimizer"]["lr"] = 1e-2
+    settings["optimizer"]["lr"] = 3e-3
     settings["lr_scheduler"] = {"warmup_steps": 10, "decay_ratio": 0.2}
     settings["semi_sync"] |= {"sync_every": EVERY, "found": "wait_all"}
     settings["checkpoint"]["interval"] = 10 * STEPS
@@ -97,17 +100,23 @@ def _let_train(job: HandStarted, steps: int) -> None:
             stepped_at = time.monotonic()
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("path", ["hub", "lighthouse"])
-@pytest.mark.parametrize("seed", [1, 2, 3])
-def test_an_outage_of_a_quarter_of_the_run_costs_under_one_percent_of_the_loss(path, seed, text, tmp_path):
-    settings = settings_of(text, seed)
-    usual_loss, usual_tokens = train(tmp_path / "usual", settings, path, None)
-    results = {name: train(tmp_path / str(at), settings, path, at) for name, at in OUTAGES.items()}
-    print(f"{path}, seed {seed}: {usual_loss:.4f} on {usual_tokens} tokens without an outage, and {results}")
-    for loss, tokens in results.values():
-        assert tokens == pytest.approx(usual_tokens, abs=2 * 2 * EVERY * STEP_TOKENS)
-        assert loss < 1.01 * usual_loss
+def test_an_outage_of_a_quarter_of_the_run_costs_under_one_percent_of_the_loss(path, text, tmp_path):
+    """Timing decides which samples a site reads, so single runs differ by up to 1% without any outage."""
+    losses = defaultdict(list)
+    for seed in SEEDS:
+        settings = settings_of(text, seed)
+        usual_loss, usual_tokens = train(tmp_path / str(seed), settings, path, None)
+        losses["without an outage"].append(usual_loss)
+        for name, at in OUTAGES.items():
+            loss, tokens = train(tmp_path / f"{seed}-{at}", settings, path, at)
+            assert tokens == pytest.approx(usual_tokens, abs=2 * 2 * EVERY * STEP_TOKENS)
+            losses[name].append(loss)
+    rises = {name: fmean(each) / fmean(losses["without an outage"]) - 1 for name, each in losses.items()}
+    for name, each in losses.items():
+        print(f"{path}, {name}: {rises[name]:+.2%}, from", *(f"{loss:.3f}" for loss in each))
+    assert max(rises.values()) < 0.01
 
 
 @pytest.mark.timeout(400)

@@ -40,11 +40,8 @@ RATE_PER_INTERVAL = EVERY / (DECAY_RATIO * STEPS)
 """The share of the peak learning rate that the decay passes in one sync interval."""
 RATE_ERROR = 0.2
 """Of the peak learning rate."""
-LOSS_RISE = 0.06
-"""The convex model is several times as sensitive to lost progress as a real one, because it stays far from its best loss.
-
-The deltas of its flattest directions are also too small for int4, so those stop once an outage has restarted the momentum.
-"""
+LOSS_RISE = 0.05
+"""The convex model stays far from its best loss, so it is several times as sensitive to lost progress as a real one."""
 OVERSHOOT = 0.01
 """The share by which an outer step may take the anchor past the islands' mean after an outage."""
 

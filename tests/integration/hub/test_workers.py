@@ -141,11 +141,12 @@ def test_workers_average_a_carried_delta_and_replay_it_so_after_a_crash(start: C
     run.islands[1].carried_slots = (4,)
     run.slots(4)
     before = run.islands[0].state.states[0].anchor.clone()
+    momentum = run.islands[0].state.states[0].momentum.clone()
     run.slots(5)
     held = run.islands[0].state.states[0]
     mean = (delta_of(0, 4, SIZES[0]) + delta_of(1, 4, SIZES[0])) / 2
     torch.testing.assert_close(held.anchor, before - mean)
-    assert not held.momentum.any()
+    assert momentum.any() and torch.equal(held.momentum, momentum)
     run.hub.kill()
     run.hub.start()
     run.slots(9)

@@ -134,11 +134,11 @@ class OuterOptimizer(ABC):
 
 @dataclass(frozen=True, slots=True)
 class CarriedStep(OuterOptimizer):
-    """Moves the anchor to the mean of the islands' weights after an outage, and restarts the momentum.
+    """Moves the anchor to the mean of the islands' weights after an outage, and leaves the optimizer's state as it is.
 
     An outer optimizer extrapolates, which suits the delta of one sync interval. In many intervals, the islands have gone
     all the way themselves. A longer step would overshoot, and the momentum would repeat it in the following slots.
-    The earlier momentum points along that way too. Any other state of the run's optimizer is ``kept``.
+    The optimizer's state is ``kept``, because its momentum holds earlier progress that the anchor has yet to make.
     """
 
     lr: float = 1.0
@@ -163,7 +163,7 @@ class CarriedStep(OuterOptimizer):
     ) -> None:
         torch.sub(anchor, delta, out=delta)
         for name, state in new.items():
-            if name in old and name != MOMENTUM_BUFFER:
+            if name in old:
                 state.copy_(old[name])
             else:
                 state.zero_()
