@@ -142,6 +142,7 @@ class StreamingLoop:
         if (step_s := self._entry.catch_up.step_time()) is not None:
             step = self._entry.skip_ahead(step, step_s, "it joined while the other islands were training")
             step = self._follow_slots(step)
+            self._allow_skips(step)
         if self.pace is not None:
             step = self._follow_fastest(self.pace, step)
         if loop.trains_through_faults:
@@ -184,9 +185,9 @@ class StreamingLoop:
             return outage.passed, loop.activity.step_s if has_stalled else 0.0
 
         passed, stalled_step_s = self._calls.ask(follow)
-        # Where steps end the run, a skipped step is never trained, so only an island that has stalled gives up any.
-        if stalled_step_s:  # the others' reports may take some steps to arrive
-            self._may_skip_until = step + loop.own_interval(loop.next_slot)
+        # Where steps end the run, a skipped step is never trained, so only an island that was away gives up any.
+        if stalled_step_s:
+            self._allow_skips(step)
         may_skip = step < self._may_skip_until or not loop.trains_every_step
         reached = max(step, loop.clock.own_step(passed)) if may_skip else step
         # A slower island skips a few steps after each of its own, which is not worth a warning.
@@ -196,6 +197,10 @@ class StreamingLoop:
             reason = "it stalled while the other islands were training"
             reached = self._entry.skip_ahead(reached, stalled_step_s, reason)
         return self._skip_to(step, reached) if reached > step else step
+
+    def _allow_skips(self, step: int) -> None:
+        """Follow the other islands' steps for a sync interval, since their reports may take some steps to arrive."""
+        self._may_skip_until = step + self._loop.own_interval(self._loop.next_slot)
 
     def _skip_to(self, step: int, reached: int) -> int:
         loop = self._loop

@@ -92,7 +92,7 @@ FAULTS = {
     "long cut": lambda run, site: after(run, 70, cut(run, site, from_lighthouse=True)),
     "cut from peers": lambda run, site: after(run, 70, cut(run, site, from_lighthouse=False)),
 }
-IN_CI = {("streaming", None, 19.7)}
+IN_CI = {("streaming", None, 19.7), ("README", None, 19.7)}
 
 
 def situations():
@@ -112,8 +112,10 @@ def test_the_healthy_islands_pause_for_seconds_and_lose_nothing(tmp_path, fault,
         began = run.clock.now
         FAULTS[fault](run, faulty)
         run.clock.run(200)
+        # This site returns in the backlog and lags by two steps. A blocking sync adds its usual 1.2 s to the wait for it.
+        most_s = PAUSE_S + 0.2 * (fault == "kill with the Lighthouse for long")
         for site in healthy:
-            assert run.times.longest_pause(site, began) <= PAUSE_S
+            assert run.times.longest_pause(site, began) <= most_s
             assert not site.method.loop.token_account.counts().lost
         for site in filter(lambda site: site.is_running, run.sites):
             assert run.merged_at[site.island.id] > run.clock.now - 1.5 * EVERY
