@@ -19,7 +19,7 @@ CARRIED_INTERVALS = 2
 """A delta with the steps of more sync intervals than this carries an outage."""
 UNMERGED_SHARE = 0.1
 """The most of a run that islands train without their coordinator. They then learn no faster than one would alone."""
-UNMERGED_INTERVALS = 4
+UNMERGED_INTERVALS = 2
 """In a short run, they train on for this many sync intervals all the same."""
 
 

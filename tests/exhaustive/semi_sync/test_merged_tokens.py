@@ -91,14 +91,15 @@ def test_the_work_of_an_island_that_never_returns_is_merged_and_shown(fleet_of):
 
 
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
-def test_an_offline_island_leaves_and_its_progress_is_merged_after_the_restart(fleet_of, method):
+def test_an_offline_island_leaves_and_its_progress_is_merged_after_the_restart(fleet_of, method, monkeypatch):
+    # The outage is half of this run.
+    monkeypatch.setattr("torchtitan_diloco.semi_sync.wait_rules.UNMERGED_SHARE", 1.0)
     fleet = fleet_of([1], 120, method=method, overlap=0)
     fleet.sites[0].island.offline_timeout_s = 60
     fleet.clock.at(20.1, fleet.network.kill_hub)
     (reason,) = fleet.run()
     assert "island.offline_timeout_s" in reason and 80 < fleet.clock.now < 100
-    # "diloco" waits once four sync intervals are unmerged.
-    assert fleet.status()["tokens_pending"] > (30 if method == "diloco" else 50) * TOKENS
+    assert fleet.status()["tokens_pending"] > 50 * TOKENS
     fleet.network.start_hub()
     fleet.run()
     assert fleet.check_accounts() == {} and fleet.arrived[:, 0].tolist() == [120, 120]
