@@ -135,15 +135,18 @@ def test_a_checkpoint_that_is_resumed_twice_is_merged_once(fleet_of):
 
 
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
-def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet_of, method, caplog):
+def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(
+    fleet_of, method, caplog, monkeypatch
+):
+    # The outage is most of this run.
+    monkeypatch.setattr("torchtitan_diloco.semi_sync.wait_rules.UNMERGED_SHARE", 1.0)
     fleet = fleet_of([3, 1], 200, method=method, sync_every=4, overlap=0)
     fleet.cut(1, 12, 190)
     steps = []
     fleet.clock.at(200, lambda: steps.extend(site.step for site in fleet.sites))
     fleet.run()
     assert max(steps) < 90 and fleet.arrived.sum(axis=1).min() >= 200
-    # "diloco" waits once a tenth of the run is unmerged.
-    assert fleet.check_accounts()["stale"] > (20 if method == "diloco" else 150) * TOKENS
+    assert fleet.check_accounts()["stale"] > 150 * TOKENS
     (epoch,) = audit_run([fleet.folder]).epochs
     assert epoch.consumed == pytest.approx(fleet.arrived.sum(axis=1).max(), abs=4)
     assert any("island 1 lost" in warning for warning in fleet.status()["warnings"])
