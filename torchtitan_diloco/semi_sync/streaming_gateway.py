@@ -145,6 +145,9 @@ class StreamingGateway:
         self._session = session
         self._rules = WaitRules(loop)
         self._reminded = -math.inf  # monotonic time of the last warning about an overdue result
+        self._withheld: dict[
+            int, int
+        ] = {}  # by fragment: ``Outage.passed`` when the guard began to withhold it
         self._first_poll = (0, 0.0)  # the step after which the island has last polled, and when it began to
         self._slowest = SlowestPace()
 
@@ -164,7 +167,9 @@ class StreamingGateway:
         header = self._session.header(
             index, slot, loop.counters, finite=True, asked=asked, heads=outer.heads, **samples
         )
+        passed = loop.activity.outage.passed if loop.activity else 0
         if flight.is_withheld:
+            self._withheld.setdefault(index, passed)
             # A slot that reassigns the shards skips the samples of an unusable delta. Otherwise a later header does.
             steps = max(1, header.steps) if loop.data.reassigns else 0
             header = replace(header, steps=steps, tokens=0, finite=not steps)
@@ -173,7 +178,9 @@ class StreamingGateway:
         else:
             # After `amend` has shortened the sync interval, a fragment's next delta still has the earlier length.
             interval = max(loop.own_interval(slot), loop.own_interval(max(0, slot - len(loop.fragments))))
-            if is_carried(header.steps, interval):
+            # The guard's wait also makes a delta long, but that is no outage.
+            was_only_withheld = self._withheld.pop(index, None) == passed
+            if is_carried(header.steps, interval) and not was_only_withheld:
                 header = replace(header, is_carried=True)
         is_permanent = not loop.data.reassigns and flight.content is Content.DELTA
         positions = header.positions if is_permanent else None

@@ -20,4 +20,6 @@ def test_neither_the_outer_loop_nor_an_outage_of_eight_intervals_harms_a_lone_is
     interrupted = run(
         Case((Island(outage=(800.0, 800.0 + 8 * SYNC_EVERY)),), RECIPE, STEPS), tmp_path / "cut"
     ).loss
-    assert steady < 1.005 * plain and interrupted < 1.01 * steady
+    assert steady < 1.005 * plain
+    # The outage is half of the run. Its delta is averaged, so that half gains nothing from the outer step.
+    assert interrupted < plain
