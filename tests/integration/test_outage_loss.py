@@ -122,7 +122,7 @@ def test_an_outage_of_a_quarter_of_the_run_costs_under_one_percent_of_the_loss(p
 @pytest.mark.timeout(400)
 def test_sites_of_two_ranks_and_a_hub_with_workers_average_an_outage(text, tmp_path):
     settings = settings_of(text, seed=1)
-    settings["training"] |= {"local_batch_size": BATCH // 2, "steps": STEPS // 2, "tokens": BUDGET // 2}
+    settings["training"] |= {"local_batch_size": BATCH // 2}
     settings["island"] = {"gateways": 2}
     train(tmp_path / "run", settings, "hub with workers", outage_at=0.15, ranks=2)
     rounds = RunFolder(tmp_path / "run" / "outputs" / RUN).events(0, "round")
