@@ -17,6 +17,7 @@ from harness.real_run import CONFIG, HandStarted, RunFolder
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.outer.outage import CARRIED_INTERVALS
 
 STEPS, EVERY, BATCH = 320, 8, 2
 STEP_TOKENS = BATCH * 64
@@ -126,7 +127,7 @@ def test_sites_of_two_ranks_and_a_hub_with_workers_average_an_outage(text, tmp_p
     settings["island"] = {"gateways": 2}
     train(tmp_path / "run", settings, "hub with workers", outage_at=0.15, ranks=2)
     rounds = RunFolder(tmp_path / "run" / "outputs" / RUN).events(0, "round")
-    carried = [each for each in rounds if each["tokens"] > 2 * 3 * EVERY * STEP_TOKENS]
+    carried = [each for each in rounds if each["tokens"] > 2 * CARRIED_INTERVALS * EVERY * STEP_TOKENS]
     assert carried
     for each in carried:
         assert each["update_norm"] == pytest.approx(each["delta_norm"], rel=1e-3)
