@@ -154,3 +154,9 @@ def seed_global_generators() -> None:
 def forget_failed_threads() -> None:
     """Keep the threads of earlier tests from ending a trainer in this process."""
     runtime.failures.clear()
+
+
+@pytest.fixture
+def unlimited_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let islands train on through an outage that is a far larger share of its run than a real one."""
+    monkeypatch.setattr("torchtitan_diloco.semi_sync.wait_rules.UNMERGED_SHARE", 1.0)

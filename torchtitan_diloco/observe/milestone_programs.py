@@ -57,7 +57,7 @@ class MilestonePrograms:
             yield is_ours
 
     def _open_log(self) -> BinaryIO:
-        """Open the log anew, until `locked` ends. Raises OSError.
+        """Return a new descriptor of the log, which stays open until `locked` ends. Raises OSError.
 
         A program that inherited the lock's descriptor could hold the ``flock`` for ever. And closing any descriptor of
         the file would release the POSIX lock that stands in for it on some file systems.

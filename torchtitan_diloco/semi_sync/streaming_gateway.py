@@ -145,9 +145,8 @@ class StreamingGateway:
         self._session = session
         self._rules = WaitRules(loop)
         self._reminded = -math.inf  # monotonic time of the last warning about an overdue result
-        self._withheld: dict[
-            int, int
-        ] = {}  # by fragment: ``Outage.passed`` when the guard began to withhold it
+        # By fragment: ``Outage.passed`` when the guard began to withhold it.
+        self._withheld: dict[int, int] = {}
         self._first_poll = (0, 0.0)  # the step after which the island has last polled, and when it began to
         self._slowest = SlowestPace()
 

@@ -199,9 +199,8 @@ def test_a_run_gains_a_site_and_loses_another_for_good(fleet_of, shape):
 
 @pytest.mark.slow
 @shapes("decoupled", "blocking", "rebase")
-def test_nobody_waits_or_loses_work_in_a_hub_outage_that_outlasts_the_reserve(fleet_of, shape, monkeypatch):
-    # The outage is most of this run.
-    monkeypatch.setattr("torchtitan_diloco.semi_sync.wait_rules.UNMERGED_SHARE", 1.0)
+@pytest.mark.usefixtures("unlimited_outage")
+def test_nobody_waits_or_loses_work_in_a_hub_outage_that_outlasts_the_reserve(fleet_of, shape):
     fleet = small_fleet(fleet_of, 150, shape)
     fleet.add(0), fleet.add(1)
     steps = []

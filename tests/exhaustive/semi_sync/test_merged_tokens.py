@@ -91,9 +91,8 @@ def test_the_work_of_an_island_that_never_returns_is_merged_and_shown(fleet_of):
 
 
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
-def test_an_offline_island_leaves_and_its_progress_is_merged_after_the_restart(fleet_of, method, monkeypatch):
-    # The outage is half of this run.
-    monkeypatch.setattr("torchtitan_diloco.semi_sync.wait_rules.UNMERGED_SHARE", 1.0)
+@pytest.mark.usefixtures("unlimited_outage")
+def test_an_offline_island_leaves_and_its_progress_is_merged_after_the_restart(fleet_of, method):
     fleet = fleet_of([1], 120, method=method, overlap=0)
     fleet.sites[0].island.offline_timeout_s = 60
     fleet.clock.at(20.1, fleet.network.kill_hub)
@@ -135,11 +134,8 @@ def test_a_checkpoint_that_is_resumed_twice_is_merged_once(fleet_of):
 
 
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
-def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(
-    fleet_of, method, caplog, monkeypatch
-):
-    # The outage is most of this run.
-    monkeypatch.setattr("torchtitan_diloco.semi_sync.wait_rules.UNMERGED_SHARE", 1.0)
+@pytest.mark.usefixtures("unlimited_outage")
+def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet_of, method, caplog):
     fleet = fleet_of([3, 1], 200, method=method, sync_every=4, overlap=0)
     fleet.cut(1, 12, 190)
     steps = []

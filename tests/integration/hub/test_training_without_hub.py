@@ -22,17 +22,12 @@ from torchtitan_diloco.exchange.hub_client import session
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core import coordinator as hub_itself
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.semi_sync import wait_rules
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 STEPS, STEP_S = 60, 0.05
 CONFIG = SemiSyncConfig(sync_every=4, fragments=2, overlap=1, num_islands=2)
 
-
-@pytest.fixture(autouse=True)
-def _no_limit_on_unmerged_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These outages are a far larger share of their runs than real ones."""
-    monkeypatch.setattr(wait_rules, "UNMERGED_SHARE", 1.0)
+pytestmark = pytest.mark.usefixtures("unlimited_outage")
 
 
 class Trained:

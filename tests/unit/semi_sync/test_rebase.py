@@ -272,9 +272,8 @@ def test_a_crash_between_a_send_and_its_result_merges_nothing_twice(fleet_of):
 # ---- outages, heals and failed slots -------------------------------------------------------------------------------------
 
 
-def test_an_outage_of_the_hub_loses_no_step(fleet_of, monkeypatch):
-    # The outage is half of this run.
-    monkeypatch.setattr("torchtitan_diloco.semi_sync.wait_rules.UNMERGED_SHARE", 1.0)
+@pytest.mark.usefixtures("unlimited_outage")
+def test_an_outage_of_the_hub_loses_no_step(fleet_of):
     fleet = fleet_of(steps=60)
     fleet.clock.at(12.3, fleet.network.kill_hub)
     steps = []
