@@ -63,7 +63,7 @@ def test_a_bind_that_is_no_host_and_port_is_refused_naming_it(bind: str) -> None
 
 def test_without_torchft_the_error_gives_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lighthouse.importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(UserError, match=r"no aarch64 wheel.*lighthouse\.address"):
+    with pytest.raises(UserError, match=r"no aarch64 wheel.*--transport\.kind hub"):
         lighthouse.main([])
 
 

@@ -221,10 +221,12 @@ def test_a_finished_run_is_moved_aside_unless_more_steps_are_asked_for(
     start_run: Start, tmp_path: Path
 ) -> None:
     assert start_run().end() == 0
-    more = start_run("--training.steps", "14", steps=14)
+    # The fake trainer saves no checkpoint, so the run has not stored the default of its warm-up.
+    longer = ("--training.steps", "14", "--lr_scheduler.warmup_steps", "2")
+    more = start_run(*longer, steps=14)
     assert more.end() == 0, more.output
     assert "from step 10 to 14" in more.output and more.events(0)[-1]["step"] == 14
-    again = start_run("--training.steps", "14")
+    again = start_run(*longer)
     assert again.end() == 0, again.output
     assert "is done at step 14; moved aside to" in again.output
     (aside,) = tmp_path.glob("trial.2*")
