@@ -251,9 +251,10 @@ class QuorumRounds(RoundPolicy):
         slot = round_.slot
         if not (missing := self._missing(slot)):
             return
-        times = [entry.step_s for entry in self._membership.alive() if entry.step_s]
+        times = self._step_times()
         every = self._run.clock.every(slot)
         longest_s = longest_grace_s(times, every)
+        answer_s = self._answer_s(slot)
         # Work that would otherwise be wasted is worth a longer wait. The others train on, and are only merged less
         # often.
         rescue_s = max(options.max_staleness * every * min(times, default=0.0), hub.timeouts.lease_s)
@@ -262,7 +263,7 @@ class QuorumRounds(RoundPolicy):
             window_s = grace_s(times, quorum_at - round_.began, self._overlap, every)
             yield quorum_at + options.grace * window_s
             if self._carriers(slot):  # they must be merged together with those of the missing islands
-                yield quorum_at + max(longest_s, hub.timeouts.lease_s)
+                yield quorum_at + answer_s
             if self._is_final(slot):
                 yield quorum_at + max(FINAL_GRACE * window_s, hub.timeouts.lease_s)
         # A delta that missed a fragment's last but one slot would take the place of the island's final one.
@@ -275,7 +276,7 @@ class QuorumRounds(RoundPolicy):
             if not each.complete and self._is_usable(each.header):
                 limit = rescue_until if self._is_expiring(each) else quorum_at + options.grace * longest_s
                 limit = math.inf if self._is_final(slot) else limit
-                yield each.wait_until(hub.now(), limit, max(longest_s, hub.timeouts.lease_s))
+                yield each.wait_until(hub.now(), limit, answer_s)
         if options.grace:
             yield self.pacing.wait_until("upload", slot, self._uploading(slot))
 
@@ -400,9 +401,21 @@ class QuorumRounds(RoundPolicy):
         doubted = deferred | {member for member in outliers if _rejects(complete[member].header)}
         trusted = [each for member, each in complete.items() if member not in doubted]
         counted = [each for each in trusted if self._is_usable(each.header) or not each.header.steps]
-        # A delta left over from an earlier slot must not start the grace window on its own.
-        answered = any(each.received >= round_.began for each in counted)
-        return len(counted) >= self._options.quorum and (answered or not self._expects_more(round_.slot))
+        if len(counted) < self._options.quorum:
+            return False
+        # A delta left over from an earlier slot must not start the grace window before the others could answer. Its
+        # island cannot send another, so one that hangs must not hold it up for longer either.
+        is_answered = any(each.received >= round_.began for each in counted)
+        is_late = self._hub.now() - round_.began >= self._answer_s(round_.slot)
+        return is_answered or is_late or not self._expects_more(round_.slot)
+
+    def _step_times(self) -> list[float]:
+        return [entry.step_s for entry in self._membership.alive() if entry.step_s]
+
+    def _answer_s(self, slot: int) -> float:
+        """Return the longest time in which a healthy island is expected to answer a slot."""
+        longest_s = longest_grace_s(self._step_times(), self._run.clock.every(slot))
+        return max(longest_s, self._hub.timeouts.lease_s)
 
     # ---- selecting participants ------------------------------------------------------------------------------------
 

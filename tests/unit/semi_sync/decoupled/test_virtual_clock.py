@@ -1,5 +1,6 @@
 """Decoupled DiLoCo's production islands and hub on a virtual clock."""
 
+import itertools
 import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -160,6 +161,14 @@ def test_a_slow_link_skips_slots_instead_of_blocking() -> None:
     run, toys = simulate(config_of(2), 100, [1, 1], upload_s=lambda header: 19)
     assert len(run.records) < run.hub.run.clock.slots / 2 + 2
     assert [state.tokens for state in run.hub.run.state.states] == [30 * toys[0].trained] * 2
+
+
+def test_a_delta_that_missed_its_merge_does_not_wait_for_an_island_that_hangs() -> None:
+    hangs_once = itertools.chain([1] * 10, [60], itertools.repeat(1))
+    step_s = lambda island: next(hangs_once) if island else 1
+    late_once = lambda header: 6 if (header.island, header.slot) == (0, 1) else 0.1
+    run, _ = simulate(config_of(2), 90, step_s, upload_s=late_once)
+    assert [record.participants for record in run.records[:8]] == [(0, 1), (1,), *[(0,)] * 6]
 
 
 @pytest.mark.ci
