@@ -104,6 +104,7 @@ def test_with_one_fragment_a_site_is_behind_only_if_it_lacks_more_than_the_newes
     hub.run.spec.sizes = (100,)
     hub.run.clock = Mock(fragments=1, every=lambda _: 4, fragment_of=lambda _: 0)
     hub.membership.alive.return_value = hub.membership.all.return_value = [site]
+    hub.membership.step_times.return_value = [site.step_s]
     pacing = Pacing(hub)
     for slot in range(20):
         for _ in range(10):  # a download moves steadily, unlike an island that is saving

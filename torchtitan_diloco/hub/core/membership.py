@@ -338,6 +338,10 @@ class Membership:
         """List the entries in ``phase`` that are alive, by island id."""
         return [entry for entry in self.of(phase) if self.is_alive(entry)]
 
+    def step_times(self) -> list[float]:
+        """List the seconds per step of the live members that have reported one."""
+        return [entry.step_s for entry in self.alive() if entry.step_s]
+
     def stopping(self, member: Member) -> None:
         """Record that a decoupled island trains no more, so that no slot waits for it. Raises RequestError."""
         self[member].step_s = 0.0

@@ -131,7 +131,7 @@ class Pacing:
 
     def interval_s(self, slot: int) -> float:
         """Return the time of ``sync_every`` steps of the fastest island, or 0 if none is training."""
-        times = [entry.step_s for entry in self._hub.membership.alive() if entry.step_s]
+        times = self._hub.membership.step_times()
         return self._hub.run.clock.every(slot) * min(times, default=0.0)
 
     def _share(self, slot: int) -> float:

@@ -251,10 +251,10 @@ class QuorumRounds(RoundPolicy):
         slot = round_.slot
         if not (missing := self._missing(slot)):
             return
-        times = self._step_times()
+        times = self._membership.step_times()
         every = self._run.clock.every(slot)
         longest_s = longest_grace_s(times, every)
-        answer_s = self._answer_s(slot)
+        answer_s = self._answer_s(slot, times)
         # Work that would otherwise be wasted is worth a longer wait. The others train on, and are only merged less
         # often.
         rescue_s = max(options.max_staleness * every * min(times, default=0.0), hub.timeouts.lease_s)
@@ -405,16 +405,14 @@ class QuorumRounds(RoundPolicy):
             return False
         # A delta left over from an earlier slot must not start the grace window before the others could answer. Its
         # island cannot send another, so one that hangs must not hold it up for longer either.
-        is_answered = any(each.received >= round_.began for each in counted)
-        is_late = self._hub.now() - round_.began >= self._answer_s(round_.slot)
-        return is_answered or is_late or not self._expects_more(round_.slot)
+        if any(each.received >= round_.began for each in counted):
+            return True
+        answer_s = self._answer_s(round_.slot, self._membership.step_times())
+        return self._hub.now() - round_.began >= answer_s or not self._expects_more(round_.slot)
 
-    def _step_times(self) -> list[float]:
-        return [entry.step_s for entry in self._membership.alive() if entry.step_s]
-
-    def _answer_s(self, slot: int) -> float:
+    def _answer_s(self, slot: int, step_times: list[float]) -> float:
         """Return the longest time in which a healthy island is expected to answer a slot."""
-        longest_s = longest_grace_s(self._step_times(), self._run.clock.every(slot))
+        longest_s = longest_grace_s(step_times, self._run.clock.every(slot))
         return max(longest_s, self._hub.timeouts.lease_s)
 
     # ---- selecting participants ------------------------------------------------------------------------------------
