@@ -189,7 +189,8 @@ class Cluster:
             with contextlib.suppress(psutil.Error):
                 doomed += [process, *process.children(recursive=True)]
         # All processes stop before any dies. Otherwise, the child that srun forks could cancel srun's steps on other nodes.
-        for number, process in itertools.product((signal.SIGSTOP, signal.SIGKILL), doomed):
+        # Children die first, since the kernel wakes the stopped processes of a group that has lost its parent.
+        for number, process in itertools.product((signal.SIGSTOP, signal.SIGKILL), reversed(doomed)):
             with contextlib.suppress(psutil.Error):
                 process.send_signal(number)
 
