@@ -38,6 +38,7 @@ SPARSE = (
     "--semi_sync.codec.wire topk_2bit --semi_sync.codec.error_feedback --semi_sync.codec.error_decay 0.95 "
     "--semi_sync.codec.result exact --semi_sync.outer.momentum 0 --semi_sync.outer.nesterov false"
 )
+REPEATABLE = "--data.assignment shards"  # otherwise an island that stalls under load skips steps
 TP = "--parallelism.tensor_parallel_degree 2"
 PP = "--parallelism.pipeline_parallel_degree 2 --parallelism.pipeline_parallel_schedule 1F1B"
 
@@ -138,7 +139,7 @@ def parts(island, step):
 )
 def test_unequal_islands_give_the_same_bits_with_1_2_and_4_gateways(runs, layout, transport, settings):
     for gateways in (1, 2, 4):
-        runs.add(f"g{gateways}", transport, settings, (4, gateways, layout), (1, 1, ""))
+        runs.add(f"g{gateways}", transport, f"{settings} {REPEATABLE}", (4, gateways, layout), (1, 1, ""))
     runs.train()
     for gateways in (2, 4):
         assert parts(runs.island(f"g{gateways}"), 8) == gateways
@@ -149,7 +150,7 @@ def test_unequal_islands_give_the_same_bits_with_1_2_and_4_gateways(runs, layout
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
 def test_the_adaptive_step_has_the_same_bits_with_gateways_and_after_a_resume(runs, transport):
     """Three unequal islands over gloo merge in slices. The second run continues from its first checkpoint."""
-    settings = "--semi_sync.outer.adaptive --semi_sync.outer.momentum 0.3 --training.steps 12"
+    settings = f"--semi_sync.outer.adaptive --semi_sync.outer.momentum 0.3 --training.steps 12 {REPEATABLE}"
     islands = lambda gateways: [(2, gateways, ""), (1, 1, ""), (1, 1, "--island.own_sync_every 2")]
     runs.add("one", transport, settings, *islands(1))
     runs.add("two", transport, settings, *islands(2))
@@ -171,7 +172,7 @@ def test_the_adaptive_step_has_the_same_bits_with_gateways_and_after_a_resume(ru
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
 def test_empty_syncs_that_commit_have_the_same_bits_with_gateways(runs, transport):
     settings = f"{STREAMING} {FEEDBACK} --semi_sync.apply rebase --semi_sync.optimizer_state.exp_avg_sq 1"
-    settings += " --data.assignment shards"  # otherwise an island that stalls under load changes the result
+    settings += f" {REPEATABLE}"
     for gateways in (1, 2):
         runs.add(f"g{gateways}", transport, settings, (2, gateways, ""), (1, 1, ""))
         runs.cases[f"g{gateways}"]["empty_slots"] = (0, 1)
