@@ -4,13 +4,12 @@ Every case has fresh processes, since TorchTitan and DTensor keep the meshes of 
 that forks is run as: python -m tests.helpers.forked_ranks ORDER_FILE
 """
 
+import faulthandler
 import importlib
 import json
 import os
-import signal
 import subprocess
 import sys
-import time
 import traceback
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,7 +24,7 @@ REPO = Path(__file__).parents[2]
 def run_cases(folder: Path, cases: Mapping[str, dict[str, Any]]) -> None:
     """Run each named case on ``case["size"]`` ranks: ``case["call"]`` ("module:function") with the other items.
 
-    A case's ranks are killed after ``HANG_S``. Use ``facts`` to read the return values.
+    A case's ranks end after ``HANG_S``. Use ``facts`` to read the return values.
     """
     order = [{"name": name, "port": free_port(), **case} for name, case in cases.items()]
     (folder / "order.json").write_text(json.dumps(order))
@@ -45,7 +44,7 @@ def facts(folder: Path, case: str) -> list[dict[str, Any]]:
     """Return the case's result on each rank. Fail the test if the case raised or did not finish."""
     outcomes = json.loads((folder / f"{case}.json").read_text())
     for rank, outcome in enumerate(outcomes):
-        log = (folder / f"{case}.log").read_text(errors="replace")[-3000:]
+        log = (folder / f"{case}.log").read_text(errors="replace")[-20_000:]
         assert "facts" in outcome, f"rank {rank}, case {case!r}: {outcome['raised']}\n{log}"
     return [outcome["facts"] for outcome in outcomes]
 
@@ -57,6 +56,9 @@ def start_rank(rank: int, case: dict[str, Any], log: int, result: Path) -> int:
         return pid
     os.dup2(log, 1)
     os.dup2(log, 2)
+    # A rank that crashes or hangs leaves the stacks of its threads in the log.
+    faulthandler.enable()
+    faulthandler.dump_traceback_later(HANG_S, exit=True)
     from tests.helpers import tiny
 
     module, function = case["call"].split(":")
@@ -74,21 +76,11 @@ def start_rank(rank: int, case: dict[str, Any], log: int, result: Path) -> int:
 def run_case(case: dict[str, Any], folder: Path) -> list[dict[str, Any]]:
     results = [folder / f"{case['name']}.rank-{rank}.json" for rank in range(case["size"])]
     with open(folder / f"{case['name']}.log", "wb") as log:
-        running = {start_rank(rank, case, log.fileno(), result) for rank, result in enumerate(results)}
-        end = time.monotonic() + HANG_S
-        while running:
-            for pid in list(running):
-                if os.waitpid(pid, os.WNOHANG)[0]:
-                    running.remove(pid)
-            if time.monotonic() > end:
-                for pid in running:
-                    os.kill(pid, signal.SIGKILL)
-                    os.waitpid(pid, 0)
-                break
-            time.sleep(0.01)
+        ranks = [start_rank(rank, case, log.fileno(), result) for rank, result in enumerate(results)]
+        codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in ranks]
     return [
-        json.loads(result.read_text()) if result.exists() else {"raised": "the rank did not end"}
-        for result in results
+        json.loads(result.read_text()) if result.exists() else {"raised": f"no result, and exit code {code}"}
+        for result, code in zip(results, codes, strict=True)
     ]
 
 
