@@ -169,7 +169,6 @@ BUDGET = replace(EVEN, budget=1200)
 PACED = Run()
 AVERAGED = replace(EVEN, averaged=BUFFERS)
 REBASE = "values.sub_(before.to(held.dtype)).add_(base)"
-RECOUNT = "self.counters.add(index, -snapshot.steps, -snapshot.tokens)"
 FADE = "fade = min(1.0, (1 - done) / fade_ratio)"
 
 FAULTS = [
@@ -177,7 +176,7 @@ FAULTS = [
     Fault("the rebase rounds in another order", parameters, REBASE, "values.add_(base - before)", EVEN),
     Fault("the rebase mixes the present values", parameters, "base = before.float() * alpha", "base = held.float() * alpha",
           MIXED),
-    Fault("the rebase keeps the sent steps in the count", loop_state, f"alpha)\n            {RECOUNT}", "alpha)", EVEN),
+    Fault("the rebase keeps the sent steps in the count", loop_state, "-snapshot.steps, -snapshot.tokens", "0, 0", EVEN),
     Fault("an early send is applied early", diloco, "apply_at=loop.clock.due(slot) +", "apply_at=self.setup.trace.step +",
           PACED),
     Fault("a send comes too early", diloco, "would_delay(step, ", "would_delay(step + 4, ", PACED),

@@ -146,13 +146,13 @@ class LoopState:
         # A token budget can end the run at a slot that was sent earlier. No delta would carry the steps since.
         if snapshot is None or (flight.sent and self.clock.is_final(flight.slot)):
             self.begin_at_anchor(index, alpha)
-        elif overlaps:
-            self.data_path.load(self.fragments[index], self.anchor(index), 0.5)
-            self.counters.add(index, -snapshot.steps, -snapshot.tokens)
         else:
             fragment = self.fragments[index]
-            old = self.data_path.fetch(fragment, flight.anchor) if flight.is_empty else snapshot.values
-            self.parameters.rebase(fragment, old, self.fetch_anchor(index), alpha)
+            if overlaps:
+                self.data_path.load(fragment, self.anchor(index), 0.5)
+            else:
+                old = self.data_path.fetch(fragment, flight.anchor) if flight.is_empty else snapshot.values
+                self.parameters.rebase(fragment, old, self.fetch_anchor(index), alpha)
             self.counters.add(index, -snapshot.steps, -snapshot.tokens)
         self.moments.apply(self.outer, index, flight.slot)
 
