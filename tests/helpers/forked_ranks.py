@@ -75,6 +75,8 @@ def start_rank(rank: int, case: dict[str, Any], log: int, result: Path) -> int:
 
 def run_case(case: dict[str, Any], folder: Path) -> list[dict[str, Any]]:
     results = [folder / f"{case['name']}.rank-{rank}.json" for rank in range(case["size"])]
+    for result in results:
+        result.unlink(missing_ok=True)  # an earlier case of this name must not stand in for one that hangs
     with open(folder / f"{case['name']}.log", "wb") as log:
         ranks = [start_rank(rank, case, log.fileno(), result) for rank, result in enumerate(results)]
         codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in ranks]

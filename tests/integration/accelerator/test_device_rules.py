@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -108,3 +109,28 @@ def test_the_outer_loop_gets_host_tensors_from_an_offloaded_model(
     with mock.patch.dict(os.environ, simulator):
         run_cases(tmp_path, {"case": {"size": 1, "call": f"{HERE}:devices_of_an_offloaded_model"}})
     assert facts(tmp_path, "case") == [["cpu"]]
+
+
+def sum_of_uploads_beside_a_thread_that_pins() -> float:
+    device = torch.device("sim", int(os.environ["LOCAL_RANK"]))
+    torch.sim.set_device(device)
+    ones = torch.ones(1, pin_memory=True)
+    uploaded = torch.zeros(2000, device=device)
+    other = torch.empty(1)
+
+    def pin_repeatedly() -> None:
+        torch.sim.set_device(device)
+        for _ in range(200_000):
+            torch.sim.cudart().cudaHostRegister(other.data_ptr(), other.nbytes, 0)
+            torch.sim.cudart().cudaHostUnregister(other.data_ptr())
+
+    with ThreadPoolExecutor(1) as thread:
+        pinning = thread.submit(pin_repeatedly)
+        for element in uploaded.split(1):
+            element.copy_(ones, non_blocking=True)
+        pinning.result()
+    return uploaded.sum().item()
+
+
+def test_the_simulator_does_not_deadlock_with_a_thread_that_holds_the_gil(on_two_ranks: Run) -> None:
+    assert on_two_ranks(sum_of_uploads_beside_a_thread_that_pins) == [2000, 2000]

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <ATen/ATen.h>
+#include <pybind11/pybind11.h>
 #include <unistd.h>
 
 #include <chrono>
@@ -26,8 +27,18 @@ struct PendingCopy {
   bool to_host;
 };
 
+// Copying or freeing a tensor may take the GIL, so a thread must not hold that while it waits for this mutex.
+struct Mutex : std::recursive_mutex {
+  void lock() {
+    if (try_lock()) return;
+    std::optional<pybind11::gil_scoped_release> released;
+    if (Py_IsInitialized() && PyGILState_Check()) released.emplace();
+    recursive_mutex::lock();
+  }
+};
+
 struct State {
-  std::recursive_mutex mutex;
+  Mutex mutex;
   DeviceIndex device_count = 0;
   StreamId last_stream = 0;
   std::map<StreamId, Clock> streams;
@@ -91,7 +102,7 @@ inline void host_waits_for(const Clock& clock) {
   use_device(current_device);
   count("host_syncs");
   if (Clock(clock)[0] == clock_of(0)[0] && gettid() == getpid()) count("drains");
-  std::list<PendingCopy> complete;  // freed after the lock, since freeing a tensor may take the GIL
+  std::list<PendingCopy> complete;
   std::lock_guard lock(state.mutex);
   merge(state.host, clock);
   for (auto next = state.pending.begin(); next != state.pending.end();) {
