@@ -3,8 +3,10 @@
 import atexit
 import gc
 import json
+import logging
 import os
 import random
+import signal
 
 # Before torch is imported anywhere: gloo would otherwise resolve the host name, and each rank would take all cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -72,6 +74,8 @@ TIERS = {"unit": "quick", "exhaustive": "ci", "integration": "slow", "slurm": "s
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # A shell starts background jobs with SIGINT ignored, which the commands that tests interrupt would inherit.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     if sys.platform == "linux" and os.environ.get("DILOCO_TEST_FORK") != "0":
         fork_server.install()
     config.add_cleanup(fork_server.close)
@@ -154,6 +158,15 @@ def seed_global_generators() -> None:
 def forget_failed_threads() -> None:
     """Keep the threads of earlier tests from ending a trainer in this process."""
     runtime.failures.clear()
+
+
+@pytest.fixture(autouse=True)
+def forget_log_streams() -> Iterator[None]:
+    """Remove the handlers that a command has given the root logger, since pytest closes the streams that it captures."""
+    yield
+    for handler in list(logging.root.handlers):
+        if type(handler) is logging.StreamHandler:
+            logging.root.removeHandler(handler)
 
 
 @pytest.fixture

@@ -36,7 +36,6 @@ CELL = f"""
 import signal, sys, psutil
 from torchtitan_diloco import api
 
-signal.signal(signal.SIGINT, signal.default_int_handler)
 handlers = lambda: [signal.getsignal(number) for number in signal.Signals]
 before = handlers()
 try:

@@ -110,7 +110,7 @@ def test_any_sharding_continues_any_other(tmp_path, run, ranks, flags):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "flag", ["--checkpoint.exclude_from_loading=optimizer,lr_scheduler", "--optimizer.name=Muon"]
+    "flag", ["--checkpoint.exclude_from_loading=dataloader,optimizer,lr_scheduler", "--optimizer.name=Muon"]
 )
 def test_without_the_moments_only_the_loss_is_the_same(tmp_path, flag):
     titan_02.write_run(tmp_path, "llama3-2")
