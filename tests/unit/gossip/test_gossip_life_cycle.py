@@ -239,6 +239,29 @@ def test_an_island_takes_the_final_model_once_it_reaches_a_finished_one():
 
 
 @pytest.mark.usefixtures("no_restarts")
+def test_an_island_keeps_the_final_average_if_its_partner_finishes_first(monkeypatch):
+    (slow, fast, dead), _ = cut_at_the_end(3, [2], reach_the_lighthouse=False)
+    may_finish = gateway.GossipMembership.may_finish
+
+    def after_the_partner(membership, absent):
+        if membership is slow.method.gateway.membership:
+            until(membership.has_finished_member)
+        return may_finish(membership, absent)
+
+    monkeypatch.setattr(gateway.GossipMembership, "may_finish", after_the_partner)
+    leave = fast.method.leave
+    fast.method.leave = lambda reason: None
+    running = in_background(dead.run)
+    run_all([slow, fast])
+    leave("done")
+    dead.setup.drain.request("SIGTERM")
+    with pytest.raises(Resumable):
+        running.result(HANG_S)
+    # The partner leaves at once in a real run, so a download of its model would fail.
+    assert agree([slow, fast]) and not slow.events("heal")
+
+
+@pytest.mark.usefixtures("no_restarts")
 def test_an_island_finishes_alone_if_the_others_are_dead():
     (dead, survivor), _ = cut_at_the_end(2, [0], reach_the_lighthouse=False)
     running = in_background(dead.run)

@@ -135,22 +135,26 @@ class GossipMembership:
         """Return whether an average without the ``absent`` islands is the final model, or False if a member has that.
 
         An island cannot tell whether it is cut off or its peers are dead, so the hub or the Lighthouse decides.
+        A partner that has finished with the same average changes nothing, and may leave before it could serve it.
         Raises Resumable if the run has ended without this island, or may yet.
         """
         deadline = time.monotonic() + self._patience_s
         try:
-            while not self.has_finished_member():
-                self.obstacle = self._why_not_final(absent)
-                if not self.obstacle:
-                    return True
+            while obstacle := self._why_not_final(absent):
+                if self.has_finished_member():
+                    return False
+                self.obstacle = obstacle
                 if self._mailbox.stopped.wait(RETRY_S) or time.monotonic() > deadline:
-                    raise Resumable(f"the final average is pending: {self.obstacle}")
-            return False
+                    raise Resumable(f"the final average is pending: {obstacle}")
+            return True
         finally:
             self.obstacle = ""
 
     def _why_not_final(self, absent: list[int]) -> str:
-        """Return why the ``absent`` islands may end with another model, or "". Raises Resumable if they have."""
+        """Return why the ``absent`` islands may end with another model, or "".
+
+        Raises Resumable if they have, and no member can serve that model.
+        """
         mailbox = self._mailbox
         statuses = mailbox.statuses()
         turns = {island: status.turn for island, status in statuses.items()}
@@ -165,9 +169,12 @@ class GossipMembership:
             except Resumable as error:
                 return str(error)
         if finished := [island for island in absent if turns.get(island, 0) // STAGES > self._final_round]:
+            why = f"islands {finished} have finished the run without this one"
+            if self.has_finished_member():
+                return why
             raise Resumable(
-                f"islands {finished} have finished the run without this one; start one of them again, so that it serves "
-                f"the final model. If that was an earlier run of this name, {mailbox.reset}"
+                f"{why}; start one of them again, so that it serves the final model. If that was an earlier run of "
+                f"this name, {mailbox.reset}"
             )
         rivals = unknown & mailbox.listed()
         group = set(range(self._config.num_islands)) - set(absent)
