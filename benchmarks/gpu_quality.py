@@ -12,12 +12,21 @@ timing. The arms are:
     N               N islands with the defaults of a small model: one fragment, which blocks training
     N-streaming     with the fragments and the overlap that a large model gets by default
     N-torchft       with TorchTitan's outer settings for TorchFT: fp32 deltas, a rate of 0.7 and a momentum of 0.9
+
+The curves score the global model, which changes only at a sync. "Against blocking" compares a variant with the arm N.
+A file holds the runs of one size. The first command measures on a GPU, and the second is a trial for a CPU:
+
+    python -m benchmarks.gpu_quality train parallel:1 2:1 4:1 2-torchft:1 4-torchft:1 --results quality.jsonl
+    python -m benchmarks.gpu_quality train parallel:1 2:1 --results trial.jsonl \\
+        --steps 40 --batch 4 --dim 64 --layers 1 --eager
 """
 
 import argparse
 import hashlib
+import importlib.util
 import json
 import random
+import re
 import subprocess
 import sys
 import tempfile
@@ -25,10 +34,11 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import tomli_w
 
+from benchmarks.paired import require_counts
 from harness.events import events
 
 COMMAND = [sys.executable, "-m", "torchtitan_diloco"]
@@ -44,6 +54,32 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "streaming": {"fragments": 10, "overlap": 4},
     "torchft": {"codec": {"wire": "fp32"}, "outer": {"adaptive": False, "lr": 0.7, "momentum": 0.9}},
 }
+SIZE = ("steps", "batch", "dim", "layers")
+"""The options in which runs must agree to be compared."""
+
+
+class Run(NamedTuple):
+    arm: str
+    islands: int
+    variant: str
+    seed: int
+
+
+def parse_run(text: str) -> Run:
+    match = re.fullmatch(rf"({BASELINE}|([1-9][0-9]*)(?:-(\w+))?):([0-9]+)", text)
+    if not match or (match[3] or "") not in VARIANTS:
+        arms = ", ".join(f"N-{variant}" if variant else "N" for variant in VARIANTS)
+        raise argparse.ArgumentTypeError(f"{text!r} is not like 2:1; the arms are {BASELINE}, {arms}")
+    arm, count, variant, seed = match.groups()
+    return Run(arm, int(count or 1), variant or "", int(seed))
+
+
+def size_of(options: argparse.Namespace) -> str:
+    return " ".join(f"--{name}={getattr(options, name)}" for name in SIZE)
+
+
+def read_results(file: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
 
 
 def prepare(folder: Path, tokens: int) -> None:
@@ -74,9 +110,8 @@ def prepare(folder: Path, tokens: int) -> None:
     subprocess.run([*COMMAND, "data", "prepare", *options], cwd=folder, check=True)
 
 
-def run_file(arm: str, seed: int, options: argparse.Namespace) -> dict[str, Any]:
-    count, _, variant = arm.partition("-")
-    islands = 1 if arm == BASELINE else int(count)
+def run_file(run: Run, options: argparse.Namespace) -> dict[str, Any]:
+    arm, islands, variant, seed = run
     sync = {"method": "none"} if arm == BASELINE else {"num_islands": islands, **VARIANTS[variant]}
     dim, steps = options.dim, options.steps
     shape = {"dim": dim, "n_layers": options.layers, "n_heads": dim // 64, "ffn_dim": dim * 10 // 3}
@@ -96,21 +131,21 @@ def run_file(arm: str, seed: int, options: argparse.Namespace) -> dict[str, Any]
     }
 
 
-def train(run: str, folder: Path, options: argparse.Namespace) -> None:
-    """Train one arm, and append its curve to the results."""
-    arm, _, seed = run.partition(":")
-    settings = run_file(arm, int(seed), options)
+def train(run: Run, folder: Path, options: argparse.Namespace) -> bool:
+    """Train one arm, and append its curve to the results. Return False if it fails."""
+    settings = run_file(run, options)
     name = settings["job"]["name"]
     (folder / f"{name}.toml").write_text(tomli_w.dumps(settings))
     command = [*COMMAND, "run", f"{name}.toml", "--max-restarts=0"]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     if done.returncode:
-        print(f"{run} has failed:", done.stdout[-2000:], done.stderr[-2000:], sep="\n", flush=True)
-        return
+        print(f"{name} has failed:", done.stdout[-2000:], done.stderr[-2000:], sep="\n", flush=True)
+        return False
     islands = sorted((folder / "outputs" / name).glob("island-*"))
     result = {
-        "arm": arm,
-        "seed": int(seed),
+        "arm": run.arm,
+        "seed": run.seed,
+        "size": size_of(options),
         "step_tokens": options.batch * SEQ_LEN,
         "curve": [[event["step"], round(event["loss"], 5)] for event in events(islands[0], "validation")],
         "outliers": sum(len(events(island, "outlier")) for island in islands),
@@ -118,6 +153,7 @@ def train(run: str, folder: Path, options: argparse.Namespace) -> None:
     with open(options.results, "a") as file:
         print(json.dumps(result), file=file)
     print(result, flush=True)
+    return True
 
 
 def table(results: list[dict[str, Any]]) -> str:
@@ -165,31 +201,60 @@ def draw(results: list[dict[str, Any]], picture: Path) -> None:
     figure.savefig(picture, dpi=110)
 
 
-def main() -> None:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("action", nargs="?", choices=["train"])
-    parser.add_argument("runs", nargs="*", metavar="ARM:SEED")
-    parser.add_argument("--results", type=Path, required=True)
-    parser.add_argument("--picture", type=Path, help="draw the curves into this file")
+    parser.add_argument("runs", nargs="*", type=parse_run, metavar="ARM:SEED")
+    parser.add_argument("--results", type=Path, required=True, help="a file with one line for each run")
+    parser.add_argument("--picture", type=Path, help="draw the curves into this file; needs matplotlib")
     parser.add_argument("--workspace", type=Path, help="keep the corpus and the runs in this folder")
-    parser.add_argument("--jobs", type=int, default=4, help="runs at a time")
-    parser.add_argument("--steps", type=int, default=900)
-    parser.add_argument("--batch", type=int, default=128, help="sequences per step, over all islands")
-    parser.add_argument("--dim", type=int, default=384)
-    parser.add_argument("--layers", type=int, default=6)
+    parser.add_argument("--jobs", type=int, default=4, help="runs at a time (default: %(default)s)")
+    parser.add_argument("--steps", type=int, default=900, help="of each run (default: %(default)s)")
+    parser.add_argument(
+        "--batch", type=int, default=128, help="sequences per step, over all islands (default: %(default)s)"
+    )
+    parser.add_argument("--dim", type=int, default=384, help="the model's width (default: %(default)s)")
+    parser.add_argument("--layers", type=int, default=6, help="the model's depth (default: %(default)s)")
     parser.add_argument("--eager", action="store_true", help="do not compile the model, as on a CPU")
     options = parser.parse_args()
+    require_counts(parser, options, "jobs", *SIZE)
+    results = read_results(options.results)
+    if not (results or options.action):
+        parser.error(f"{options.results} has no runs; add some with `train`")
+    if not options.results.parent.is_dir():
+        parser.error(f"--results: {options.results.parent} is not a folder; create it")
+    if options.picture and not importlib.util.find_spec("matplotlib"):
+        parser.error('--picture needs matplotlib; run `pip install ".[benchmarks]"`')
+    if options.runs and results and results[0]["size"] != size_of(options):
+        parser.error(
+            f"{options.results} has runs with {results[0]['size']}; use those options or another file"
+        )
+    for run in options.runs:
+        if options.batch % run.islands:
+            parser.error(
+                f"{run.islands} islands cannot share --batch {options.batch} equally; give a multiple"
+            )
+    return options
+
+
+def main() -> None:
+    options = parse_options()
+    succeeded = []
     if options.action:
         with tempfile.TemporaryDirectory() as scratch, ThreadPoolExecutor(options.jobs) as pool:
-            folder = options.workspace or Path(scratch)
+            # Another size needs another corpus, and must not find these runs.
+            folder = (options.workspace or Path(scratch)) / "-".join(
+                str(getattr(options, key)) for key in SIZE
+            )
             if not (folder / "corpus").exists():
                 prepare(folder, options.steps * options.batch * SEQ_LEN)
-            list(pool.map(lambda run: train(run, folder, options), options.runs))
-    if options.runs or not options.action:
-        results = [json.loads(line) for line in options.results.read_text().splitlines()]
+            succeeded = list(pool.map(lambda run: train(run, folder, options), dict.fromkeys(options.runs)))
+    if results := read_results(options.results):
         print(table(results))
         if options.picture:
             draw(results, options.picture)
+    if not all(succeeded):
+        raise SystemExit(1)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Time one model under plain TorchTitan, stock TorchFT and this package, over whole sync intervals.
 
     python -m benchmarks.gpu_throughput [--ranks N] [--results FOLDER] [ARM ...]
+    python -m benchmarks.gpu_throughput --flavor debugmodel --intervals 1 lighthouse+alone    a trial for a CPU
 
 Each arm trains Llama 3 1B with H = 20, `compile` and the same text, and CUDA events time its steps. The first interval
 counts too. Without a GPU, the arms run on the stub CUDA driver with one layer, and each step lasts as long as at
@@ -49,16 +50,19 @@ from statistics import fmean
 import torch
 from rich.console import Console
 from rich.table import Table
+from torchtitan.models import llama3
 
 from benchmarks.gpu_throughput.arms import KINDS, VARIANTS, Arm
 from benchmarks.gpu_throughput.job import LOG_EVERY, SEQ_LEN, SYNC_EVERY, WARM_STEPS, Job, Measured, is_stub
-from benchmarks.paired import machine
+from benchmarks.paired import machine, require_counts
 from harness.events import events
 from torchtitan_diloco import assets
 from torchtitan_diloco.outer.codec.integer import Int4
+from torchtitan_diloco.titan.model.registry import flavors
 
 ARMS = ["torchft", "lighthouse", "lighthouse+slow", "hub+slow", "decoupled+slow", "blocking", "save+alone"]
 DOCUMENT_CHARACTERS = 8000
+LOG_LINES = 80  # of a failed arm; torchrun adds its own traceback after the cause
 COLUMNS = (
     "arm",
     "tokens/s",
@@ -173,7 +177,7 @@ def measure(options: argparse.Namespace, workspace: Path, stack: ExitStack) -> T
             keep(arm, options.results)
         if measured is None:
             log = (arm.folder / "island-0.log").read_text(errors="replace")
-            print(f"{arm.name} has failed:", *log.splitlines()[-15:], sep="\n", flush=True)
+            print(f"{arm.name} has failed:", *log.splitlines()[-LOG_LINES:], sep="\n", flush=True)
             if plain is None:
                 raise SystemExit(1)
             continue
@@ -200,17 +204,25 @@ def arm_name(text: str) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("arms", nargs="*", type=arm_name, default=ARMS)
-    parser.add_argument("--ranks", type=int, default=1, help="of each island")
-    parser.add_argument("--flavor", default="1B", help="of Llama 3")
+    parser.add_argument("--ranks", type=int, default=1, help="of each island (default: %(default)s)")
+    parser.add_argument(
+        "--flavor", choices=flavors(llama3), default="1B", help="of Llama 3 (default: %(default)s)"
+    )
     parser.add_argument("--layers", type=int, help="use only the first layers")
     parser.add_argument(
-        "--batch", type=int, default=8, help=f"sequences of {SEQ_LEN} tokens per rank and step"
+        "--batch",
+        type=int,
+        default=8,
+        help=f"sequences of {SEQ_LEN} tokens per rank and step (default: %(default)s)",
     )
-    parser.add_argument("--intervals", type=int, default=5)
+    parser.add_argument(
+        "--intervals", type=int, default=5, help="sync intervals to time (default: %(default)s)"
+    )
     parser.add_argument("--stub-tflops", type=float, default=400.0, help="the speed of the stub's steps")
     parser.add_argument("--limit-s", type=float, default=600.0, help="the time after which an arm has failed")
     parser.add_argument("--results", type=Path, help="keep each arm's times, events and logs in this folder")
     options = parser.parse_args()
+    require_counts(parser, options, "ranks", "batch", "intervals")
     if not torch.cuda.is_available():
         stub = [sys.executable, "-m", "tests.cuda_stub", sys.executable]
         os.execv(sys.executable, [*stub, "-m", "benchmarks.gpu_throughput", *sys.argv[1:]])
