@@ -170,7 +170,7 @@ def test_the_adaptive_step_has_the_same_bits_with_gateways_and_after_a_resume(ru
 
 
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
-def test_empty_syncs_that_commit_have_the_same_bits_with_gateways(runs, transport):
+def test_empty_and_postponed_syncs_have_the_same_bits_with_gateways(runs, transport):
     settings = f"{STREAMING} {FEEDBACK} --semi_sync.apply rebase --semi_sync.optimizer_state.exp_avg_sq 1"
     settings += f" {REPEATABLE}"
     for gateways in (1, 2):
@@ -178,7 +178,8 @@ def test_empty_syncs_that_commit_have_the_same_bits_with_gateways(runs, transpor
         runs.cases[f"g{gateways}"]["empty_slots"] = (0, 1)
     runs.train()
     merged = [event["participants"] for event in events(runs.island("g2"), "round")]
-    assert merged[:4] == [[1], [1], [0, 1], [0, 1]]
+    # At slot 1, island 0 holds over half an interval of steps, so it postpones that slot for both.
+    assert merged[:4] == [[1], [], [0, 1], [0, 1]]
     for number in (0, 1):
         assert_same_outer_state(runs.island("g1", number), runs.island("g2", number), 8)
 
