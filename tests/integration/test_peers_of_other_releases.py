@@ -77,7 +77,7 @@ def test_an_island_of_1_0_0_is_told_to_upgrade_and_waits(method, start, released
 
 @pytest.mark.parametrize("method", ["diloco", "sync", "gossip"])
 def test_two_waiting_islands_keep_their_chains(method, start, released):
-    flags = f"--semi_sync.method={method} --lighthouse.patience_s=20"
+    flags = f"--semi_sync.method={method} --semi_sync.found=wait_all --lighthouse.patience_s=20"
     old = start(released, 0, flags)
     old.until(lambda: old.events(0, "start"))
     new = start(REPO, 1, f"{flags} --lighthouse.patience_s=5")
