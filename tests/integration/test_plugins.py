@@ -83,6 +83,7 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
     flags += (
         " --checkpoint.interval 10 --milestones.interval 10 --validation.freq 10 --validation.steps 4"
         " --lr_scheduler.total_steps 40 --semi_sync.sync_every 5 --semi_sync.fragments 2 --metrics.log_freq 1"
+        " --data.assignment shards"  # with elastic data, a slot that is late under load stays empty
     )
 
     run = train(tmp_path, config, f"{flags} --training.steps 20", "quickstart")
