@@ -150,10 +150,11 @@ def stop(*islands):
 
 
 def merges(run, island):
+    """Return the slots with the island's work, except those that a purged island reads from the hub's log at step 0."""
     return [
         event
         for event in run.events(island, "round")
-        if event["committed"] and island in event["participants"]
+        if event["committed"] and island in event["participants"] and event["step"]
     ]
 
 
