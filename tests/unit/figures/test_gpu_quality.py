@@ -33,7 +33,7 @@ def test_every_arm_has_the_whole_batch(monkeypatch):
     [
         ("train 3:1 --batch=4", "3 islands cannot share --batch 4"),
         ("train 2", "is not like 2:1"),
-        ("train paralel:1", "the arms are parallel"),
+        ("train data-parallel:1", "the arms are parallel"),
         ("train 2-streming:1", "N-streaming"),
         ("", "has no runs"),
     ],
