@@ -74,8 +74,6 @@ TIERS = {"unit": "quick", "exhaustive": "ci", "integration": "slow", "slurm": "s
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    # A shell starts background jobs with SIGINT ignored, which the commands that tests interrupt would inherit.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
     if sys.platform == "linux" and os.environ.get("DILOCO_TEST_FORK") != "0":
         fork_server.install()
     config.add_cleanup(fork_server.close)
@@ -84,6 +82,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    # A shell ignores SIGINT in background jobs, and an earlier test may have left its own handler.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     if item.get_closest_marker("torchft"):
         require_torchft()
     fork_server.enabled = item.get_closest_marker("real_processes") is None

@@ -113,11 +113,6 @@ def test_a_signal_ends_a_preparation_with_a_word_and_nothing_left(
     (tmp_path / "out").mkdir()
     command = prepare_command(text_file, tokenizer_dir, tmp_path / "out" / "corpus")
     before = signal.getsignal(signal.SIGTERM)
-    # An earlier test in this process may have left its own handler.
-    interrupt = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        assert dispatch(command) == 130
-    finally:
-        signal.signal(signal.SIGINT, interrupt)
+    assert dispatch(command) == 130
     assert capsys.readouterr().err == "reading 1 file(s) as text\ninterrupted\n"
     assert not os.listdir(tmp_path / "out") and signal.getsignal(signal.SIGTERM) is before
