@@ -140,7 +140,7 @@ def test_an_island_that_continued_alone_without_its_lighthouse_joins_the_others_
 ) -> None:
     """It has more slots and fewer tokens. Nobody would get past the slots that it has behind it."""
     # A Lighthouse that has kept its marks would not let the others begin a second history.
-    monkeypatch.setattr("torchtitan_diloco.exchange.gloo.marker.Marker.read", lambda marker, generation: [])
+    monkeypatch.setattr("torchtitan_diloco.exchange.gloo.marker.Marker.read", lambda marker: [])
     proxy = Proxy(int(lighthouse.address.rsplit(":", 1)[1]))
     through = replace(lighthouse, address=f"http://127.0.0.1:{proxy.port}")
 
