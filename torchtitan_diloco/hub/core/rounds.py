@@ -401,14 +401,29 @@ class QuorumRounds(RoundPolicy):
         doubted = deferred | {member for member in outliers if _rejects(complete[member].header)}
         trusted = [each for member, each in complete.items() if member not in doubted]
         counted = [each for each in trusted if self._is_usable(each.header) or not each.header.steps]
+        if not counted:
+            return self._drops_stale(round_, trusted)
         if len(counted) < self._options.quorum:
             return False
         # A delta left over from an earlier slot must not start the grace window before the others could answer. Its
         # island cannot send another, so one that hangs must not hold it up for longer either.
         if any(each.received >= round_.began for each in counted):
             return True
+        return self._is_answer_late(round_) or not self._expects_more(round_.slot)
+
+    def _drops_stale(self, round_: Round, unusable: list[Submission]) -> bool:
+        """Whether to close a slot with nothing to merge, so that an island with a too stale delta can send a fresh one.
+
+        A delta that is not finite does not count, since a broken island would use up the slots of one that pauses.
+        """
+        most = self._options.max_staleness
+        has_stale = any(self._staleness(each.header) > most for each in unusable)
+        is_silent = self._expects_more(round_.slot) and not self._uploading(round_.slot)
+        return has_stale and is_silent and self._is_answer_late(round_)
+
+    def _is_answer_late(self, round_: Round) -> bool:
         answer_s = self._answer_s(round_.slot, self._membership.step_times())
-        return self._hub.now() - round_.began >= answer_s or not self._expects_more(round_.slot)
+        return self._hub.now() - round_.began >= answer_s
 
     def _answer_s(self, slot: int, step_times: list[float]) -> float:
         """Return the longest time in which a healthy island is expected to answer a slot."""

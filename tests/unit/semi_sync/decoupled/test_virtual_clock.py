@@ -171,6 +171,14 @@ def test_a_delta_that_missed_its_merge_does_not_wait_for_an_island_that_hangs() 
     assert [record.participants for record in run.records[:8]] == [(0, 1), (1,), *[(0,)] * 6]
 
 
+def test_a_delta_that_is_too_stale_is_dropped_without_waiting_for_an_island_that_hangs() -> None:
+    hangs_once = itertools.chain([1] * 45, [100], itertools.repeat(1))
+    step_s = lambda island: next(hangs_once) if island else 1
+    stuck_once = lambda header: 50 if (header.island, header.slot) == (0, 1) else 0.1
+    run, _ = simulate(config_of(2, {"max_staleness": 1}, fragments=1), 90, step_s, upload_s=stuck_once)
+    assert [record.participants for record in run.records[:8]] == [(0, 1), *[(1,)] * 4, (), (0,), (0,)]
+
+
 @pytest.mark.ci
 def test_a_dropped_delta_is_lost_and_its_samples_are_read_again(tmp_path: Path) -> None:
     stuck_once = lambda header: 50 if (header.island, header.slot) == (2, 1) else 0.1
