@@ -36,7 +36,8 @@ def test_one_history_and_a_clean_audit_after_every_kind_of_fault(tmp_path: Path,
             rank.resume()
         await_merges(run, 1, [0, 1])
         run.trainers(1)[0].kill()
-        await_merges(run, 0, [0])
+        # It may be back before its peer has merged alone.
+        run.until(lambda: len(run.incarnations(1)) == 2)
         (hub,) = (process for process in run.processes() if "serve" in process.cmdline())
         hub.kill()
         await_merges(run, 0, [0, 1])
