@@ -30,6 +30,20 @@ make_venv() {
 
 has_torchft() { .venv/bin/python -c 'import importlib.util, sys; sys.exit(not importlib.util.find_spec("torchft"))'; }
 
+has_installed() { compgen -G ".venv/lib/*/site-packages/$1.dist-info" >/dev/null; }
+
+# Print the requirement on TorchTitan for the PyTorch in .venv. Left to itself, pip may take the newest, which needs PyTorch 2.16.
+torchtitan_beside_torch() {
+    local series
+    for series in 0.3 0.4 0.5; do
+        if has_installed "torchtitan-$series.*"; then
+            echo "torchtitan==$series.*"
+            return
+        fi
+    done
+    if has_installed 'torch-2.1[45].*'; then echo 'torchtitan==0.3.*'; else echo torchtitan; fi
+}
+
 # install_package STAMP PACKAGE [SUPERSET_STAMP]: pip install -e PACKAGE, unless it or a superset is already installed for
 # this pyproject.toml. Stamps are files in .venv that contain the hash of pyproject.toml.
 install_package() {
@@ -44,13 +58,9 @@ install_package() {
     done
     echo "Installing the package into .venv. PyTorch alone is several GB, so the first time takes minutes."
     # A new environment gets the tested versions. One that has PyTorch keeps it, since it may be the build for your GPUs.
-    local constraints=constraints.txt
-    ! compgen -G '.venv/lib/*/site-packages/torch-*.dist-info' >/dev/null || constraints=/dev/null
-    # It keeps a supported TorchTitan too. Otherwise pip would take the newest, which needs the newest PyTorch.
-    local torchtitan
-    torchtitan="$(grep ^torchtitan== constraints.txt)"
-    ! compgen -G '.venv/lib/*/site-packages/torchtitan-0.[345].*.dist-info' >/dev/null || torchtitan=torchtitan
-    .venv/bin/python -m pip install -c "$constraints" -e "$2" "$torchtitan"
+    local versions=(-c constraints.txt)
+    ! has_installed 'torch-*' || versions=("$(torchtitan_beside_torch)")
+    .venv/bin/python -m pip install -e "$2" "${versions[@]}"
     write_stamp "$1"
 }
 

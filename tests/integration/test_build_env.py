@@ -136,24 +136,27 @@ def requirements() -> list[Requirement]:
 
 
 @pytest.mark.parametrize(
-    "variable, index, torch, error",
+    "variable, index, torch, packages, torchtitan",
     [
-        ("TORCH_INDEX_URL", "rocm7.2", "2.14.1+rocm7.2", ""),
-        ("PIP_EXTRA_INDEX_URL", "cu126", "2.14.1+cu126", ""),
-        ("PIP_INDEX_URL", "default", "2.14.1", ""),  # although it has 2.16 too
-        ("TORCH_INDEX_URL", "cu134", "2.16.0+cu134", ""),
-        ("TORCH_INDEX_URL", "rocm7.1", "2.13.0+rocm7.1", "cannot get torch"),
+        ("TORCH_INDEX_URL", "rocm7.2", "2.14.1+rocm7.2", [], "0.3.0"),
+        ("PIP_EXTRA_INDEX_URL", "cu126", "2.14.1+cu126", [], "0.3.0"),
+        ("PIP_INDEX_URL", "default", "2.16.0", [], "0.5.0"),
+        ("PIP_INDEX_URL", "default", "2.16.0", ["torchtitan==0.3.*"], "0.3.0"),
+        ("PIP_INDEX_URL", "default", "2.14.1", ["torch<2.16"], "0.3.0"),
+        ("TORCH_INDEX_URL", "cu134", "2.16.0+cu134", [], "0.5.0"),
+        ("TORCH_INDEX_URL", "rocm7.1", "2.13.0+rocm7.1", [], None),
     ],
 )
 def test_torch_comes_from_the_chosen_index_or_not_at_all(
-    variable, index, torch, error, tmp_path: Path
+    variable, index, torch, packages, torchtitan, tmp_path: Path
 ) -> None:
     for name in (each.name for each in requirements() if not each.marker or each.marker.evaluate()):
         publish(tmp_path / "default", name, "2.16.0" if name == "torch" else importlib.metadata.version(name))
     for version in ("0.3.0", "0.5.0"):
         publish(tmp_path / "default", "torchtitan", version)
     publish(tmp_path / index, "torch", torch)
-    publish(tmp_path / "rocm7.2", "torch", "2.16.0+rocm7.2")
+    publish(tmp_path / index, "torch", f"2.17.0+{index}")
+    error = "" if torchtitan else "cannot get torch"
     pip = {
         "PIP_CONFIG_FILE": os.devnull,
         "PIP_NO_BUILD_ISOLATION": "0",
@@ -165,12 +168,14 @@ def test_torch_comes_from_the_chosen_index_or_not_at_all(
         "PIP_INDEX_URL": f"file://{tmp_path}/default",
         variable: f"file://{tmp_path}/{index}",
     }
-    ran = run("wheels", str(tmp_path / "wheels"), PYTHON=sys.executable, **pip, **indexes)
+    ran = run("wheels", str(tmp_path / "wheels"), *packages, PYTHON=sys.executable, **pip, **indexes)
     assert ran.returncode == (2 if error else 0) and error in ran.stderr, ran.stderr
     assert [wheel.name.split("-")[1] for wheel in tmp_path.glob("wheels/torch-*")] == (
         [] if error else [torch]
     )
-    assert error or [wheel.name.split("-")[1] for wheel in tmp_path.glob("wheels/torchtitan-*")] == ["0.3.0"]
+    assert error or [wheel.name.split("-")[1] for wheel in tmp_path.glob("wheels/torchtitan-*")] == [
+        torchtitan
+    ]
 
 
 def test_an_image_keeps_the_gpu_platform_of_its_base(tmp_path: Path) -> None:

@@ -15,16 +15,50 @@ from torchtitan_diloco.util import versions
 from torchtitan_diloco.workflows import init
 
 
-@pytest.mark.parametrize("python, torch", [("3.13.1", "2.14"), ("3.14.0", "2.14"), ("3.15.0rc1", "2.16")])
-def test_build_env_takes_the_torch_of_the_chosen_python(python: str, torch: str, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    "python, torch, torchtitan",
+    [
+        ("3.13.1", "2.16.0", "0.5"),
+        ("3.14.0", "2.16.0+rocm10.0", "0.5"),
+        ("3.13.1", "2.14.1+cu126", "0.3"),
+        ("3.15.0rc1", "2.16.0", "0.3"),
+    ],
+)
+def test_build_env_takes_a_pair_that_preflight_accepts(python, torch, torchtitan, monkeypatch) -> None:
     monkeypatch.setattr(build_env, "output_of", {build_env.PYTHON_VERSION: python}.get)
-    assert build_env.Source().tested_torch() == f"torch=={torch}.*"
+    assert build_env.Source().torchtitan_for(torch) == f"torchtitan=={torchtitan}.*"
+    assert versions.untested_note(torchtitan, torch, python[:4]) == ""
 
 
 def test_the_tested_pair_is_that_of_this_python() -> None:
-    tested, other = ("2.16.0", "2.14.1") if sys.version_info >= (3, 15) else ("2.14.1", "2.16.0")
-    assert versions.untested_note("0.3.0", tested) == ""
-    assert "is not the tested pair" in versions.untested_note("0.3.0", other)
+    tested, other = ("0.3.0", "0.5.0") if sys.version_info >= (3, 15) else ("0.5.0", "0.3.0")
+    assert versions.untested_note(tested, "2.16.0") == ""
+    assert "is not the tested pair" in versions.untested_note(other, "2.16.0")
+
+
+@pytest.mark.parametrize(
+    "installed, arguments",
+    [
+        ([], "-c constraints.txt"),
+        (["torch-2.16.0"], "torchtitan"),
+        (["torch-2.14.1+cu126"], "torchtitan==0.3.*"),
+        (["torch-2.14.1", "torchtitan-0.2.2"], "torchtitan==0.3.*"),
+        (["torch-2.16.0", "torchtitan-0.4.0"], "torchtitan==0.4.*"),
+    ],
+)
+def test_the_scripts_keep_an_installed_torch_and_add_a_torchtitan_for_it(
+    installed, arguments, tmp_path
+) -> None:
+    for name in installed:
+        (tmp_path / f".venv/lib/python3.13/site-packages/{name}.dist-info").mkdir(parents=True)
+    python = tmp_path / ".venv/bin/python"
+    python.parent.mkdir(parents=True)
+    python.write_text('#!/bin/sh\necho "$@"\n')
+    python.chmod(0o755)
+    (tmp_path / "pyproject.toml").touch()
+    command = ["bash", "-euc", '. "$0"; install_package .installed .', REPO / "scripts/venv.sh"]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert output.splitlines()[-1] == f"-m pip install -e . {arguments}"
 
 
 @pytest.mark.parametrize("recipe", init.FIRST_RECIPES)

@@ -5,9 +5,9 @@ the cluster's. Wheels need glibc 2.28 or newer. PyTorch's default build is for C
 TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see https://pytorch.org and
 docs/guides/slurm.md#install-on-a-cluster).
 
-It installs the tested versions of PyTorch and TorchTitan. Without TORCH_INDEX_URL, `here` and `image` keep a newer PyTorch
-that is already installed, and a supported TorchTitan beside it. For `wheels`, the PACKAGEs "torch==2.16.*" and
-"torchtitan==0.5.*" select other versions.
+It installs PyTorch 2.16 and TorchTitan 0.5. With Python 3.15, or from an index that has only an earlier PyTorch, it installs
+TorchTitan 0.3 instead. Without TORCH_INDEX_URL, `here` and `image` keep a supported PyTorch that is already installed, and a
+supported TorchTitan beside it. For `wheels`, PACKAGEs such as "torch==2.14.*" and "torchtitan==0.3.*" select other versions.
 """
 
 import base64
@@ -94,16 +94,24 @@ class Source:
                 "is installed"
             )
 
-    def torch_requirement(self, name: str = "torch") -> str:
+    def supported(self, name: str) -> str:
+        """Return the package's requirement on a dependency, such as "torch>=2.14,<2.17"."""
         file = self.metadata / "METADATA" if self.metadata else self.root / "pyproject.toml"
         pattern = rf'^(?:Requires-Dist: | *")({name}[<>=][^"\n]*)'
         return str(re.findall(pattern, file.read_text(encoding="utf-8"), re.MULTILINE)[0])
 
-    def tested_torch(self, name: str = "torch") -> str:
+    def tested(self, name: str) -> str:
         """Return the constraint on a package for the chosen interpreter. Of several lines, the last that applies wins."""
         pattern = rf'(?m)^({name}==[\d.*]+)(?:; python_version >= "(.*)")?'
         lines = re.findall(pattern, self.constraints.read_text(encoding="utf-8"))
         return str([pin for pin, since in lines if not since or is_python_at_least(since)][-1])
+
+    def torchtitan_for(self, torch: str) -> str:
+        """Return the requirement on TorchTitan for a version of PyTorch. TorchTitan itself declares none."""
+        if series(torch) >= series(self.tested("torch")):
+            return self.tested("torchtitan")
+        oldest = min(series(self.supported("torchtitan")))
+        return "torchtitan=={}.{}.*".format(*oldest)
 
     def copy_to(self, folder: Path) -> List[str]:
         """Copy what a build needs, so that leftovers of one build do not end up in the next. Return the names."""
@@ -180,37 +188,42 @@ def torch_wheels(folder: Path) -> List[str]:
     return names
 
 
-def pin_torch(source: Source, folder: Path, options: Sequence[str] = (), chosen: str = "") -> List[str]:
-    """Return the arguments that make pip take the tested PyTorch, or the requirement that the user has ``chosen``.
+def pin_torch(
+    source: Source, folder: Path, options: Sequence[str] = (), chosen: str = ""
+) -> Tuple[str, List[str]]:
+    """Select the tested PyTorch, or the requirement that the user has ``chosen``.
 
     A build from another index is downloaded first, from that index alone, because pip takes the newest version of all.
+
+    Returns:
+        The version, and the arguments that make pip take it.
     """
     index = torch_index()
+    download = ["-m", "pip", "download", "--no-deps", "--only-binary", ":all:", *options]
+    if not index and chosen:
+        call(python(), *download, "--dest", folder, chosen)
+        return torch_wheels(folder)[0].split("-")[1], []
     if not index:
-        return [] if chosen else ["--constraint", str(source.constraints)]
+        return source.tested("torch"), [source.tested("torch")]
     env = {
         key: value
         for key, value in os.environ.items()
         if key not in ("PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS")
     }
-    download = ["-m", "pip", "download", "--no-deps", "--only-binary", ":all:", *options]
-    # The index of a recent GPU platform may have only versions after the tested one.
-    for wanted in [chosen] if chosen else [source.tested_torch(), source.torch_requirement()]:
-        try:
-            call(python(), *download, "--index-url", index, "--dest", folder, wanted, env=env)
-            break
-        except subprocess.CalledProcessError:
-            print(f"warning: {index} did not provide {wanted}", file=sys.stderr)
-    else:
+    # The tested version is the newest that is supported. The index of an older GPU platform ends before it.
+    wanted = chosen or source.supported("torch")
+    try:
+        call(python(), *download, "--index-url", index, "--dest", folder, wanted, env=env)
+    except subprocess.CalledProcessError:
         raise UsageError(
             f"cannot get {wanted} from {index}; set TORCH_INDEX_URL to an index that has it for this Python"
-        )
+        ) from None
     version, build = torch_wheels(folder)[0].split("-")[1], TORCH_BUILD.search(index)
     if build and f"+{build[1]}" not in version:
         raise UsageError(
             f"pip took torch {version}, which is not the build of {index}; remove other indexes from pip's configuration"
         )
-    return ["--extra-index-url", index, "--find-links", str(folder), f"torch=={version}"]
+    return version, ["--extra-index-url", index, "--find-links", str(folder), f"torch=={version}"]
 
 
 def wheels(name: str, *packages: str) -> None:
@@ -227,9 +240,9 @@ def wheels(name: str, *packages: str) -> None:
     tags = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 29))]
     platforms = [word for tag in tags for word in ("--platform", f"{tag}_{platform.machine()}")]
     chosen = next((each for each in packages if re.match(r"torch *[<>=~!]", each)), "")
-    pinned = pin_torch(source, folder, platforms, chosen)
+    torch, pinned = pin_torch(source, folder, platforms, chosen)
     if not any(re.match(r"torchtitan *[<>=~!]", each) for each in packages):
-        pinned.append(source.tested_torch("torchtitan"))
+        pinned.append(source.torchtitan_for(torch))
     download = ["-m", "pip", "download", "--only-binary", ":all:", *platforms]
     call(python(), *download, "--dest", folder, "--find-links", folder, *pinned, PACKAGE, *packages)
     torch_wheels(folder)
@@ -315,11 +328,11 @@ def keeps_torch(source: Source, gpus: str) -> bool:
     version = output_of(TORCH_VERSION)
     if torch_index() or not series(version):
         return False
-    lowest, limit = sorted(series(source.torch_requirement()))
+    lowest, limit = sorted(series(source.supported("torch")))
     # Vendors' images have versions such as 2.14.0a0, which pip counts as older than 2.14 and replaces.
     is_too_early = series(version)[0] == lowest and re.match(r"\d+\.\d+\.0(a|b|rc|\.dev)", version)
     if lowest <= series(version)[0] < limit and not is_too_early:
-        print(f"keeping the installed torch {version}; the tested version is {source.tested_torch()}")
+        print(f"keeping the installed torch {version}; the tested version is {source.tested('torch')}")
         return True
     if gpus in ("ROCm", "CUDA 12"):
         raise UsageError(
@@ -330,7 +343,7 @@ def keeps_torch(source: Source, gpus: str) -> bool:
 
 
 def has_supported_torchtitan(source: Source) -> bool:
-    lowest, limit = sorted(series(source.torch_requirement("torchtitan")))
+    lowest, limit = sorted(series(source.supported("torchtitan")))
     return any(lowest <= version < limit for version in series(output_of(TORCHTITAN_VERSION)))
 
 
@@ -338,11 +351,13 @@ def here() -> None:
     require_python()
     source, before = Source(), gpu_platform()
     with tempfile.TemporaryDirectory() as download:
-        pinned = [] if keeps_torch(source, before) else pin_torch(source, Path(download))
-        if pinned or not has_supported_torchtitan(
-            source
-        ):  # pip would take the newest, which needs the newest PyTorch
-            pinned.append(source.tested_torch("torchtitan"))
+        if not keeps_torch(source, before):
+            torch, pinned = pin_torch(source, Path(download))
+            pinned.append(source.torchtitan_for(torch))
+        elif has_supported_torchtitan(source):
+            pinned = []
+        else:
+            pinned = [source.torchtitan_for(output_of(TORCH_VERSION))]
         package = source.repack(Path(download)) if source.metadata else source.root
         call(python(), "-m", "pip", "install", package, *pinned)
     if before and not torch_index() and before != gpu_platform():

@@ -23,6 +23,9 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 MINIMUM_TORCH: dict[tuple[int, ...], tuple[int, ...]] = {(0, 3): (2, 14), (0, 4): (2, 15), (0, 5): (2, 16)}
 """By supported TorchTitan series. TorchTitan itself declares no requirement."""
 
+OLDER_PAIR = {"torchtitan": "0.3", "torch": "2.14"}
+"""The tested pair for CUDA 12 and ROCm 7.2, whose builds of PyTorch end with 2.14. That has no wheel for Python 3.15."""
+
 TORCHFT_INTERFACES = ({"configure"}, {"get_reconfigure_handle", "reconfigure"})
 """The methods of ``torchft.process_group.ProcessGroup`` in each known interface.
 
@@ -62,8 +65,8 @@ V04 = _series(installed("torchtitan")) >= (0, 4)
 """Whether the adapter in `v04` is used, which serves TorchTitan 0.4 and 0.5."""
 V05 = _series(installed("torchtitan")) >= (0, 5)
 SERIES = "0.5" if V05 else "0.4" if V04 else "0.3"
-INSTALL_TRANSFORMERS = f'pip install {"" if V04 else "-c constraints.txt "}".[transformers]"'
-"""The constraints would replace a later TorchTitan by 0.3."""
+INSTALL_TRANSFORMERS = 'pip install ".[transformers]"' + ("" if V05 else f' "torchtitan=={SERIES}.*"')
+"""Without the pin, pip may replace an earlier TorchTitan in order to install the newest transformers."""
 
 
 def pair_problem(torchtitan: str, torch: str, python: str = PYTHON) -> str:
@@ -76,7 +79,8 @@ def pair_problem(torchtitan: str, torch: str, python: str = PYTHON) -> str:
     if _series(torch) >= minimum:
         return ""
     keep = f", or keep this torch with `{INSTALL_03}`" if _series(torch) >= MINIMUM_TORCH[0, 3] else ""
-    wanted = _tested_pair(python)["torch"] if _series(torchtitan) == (0, 3) else "2.16"
+    is_older = _series(torchtitan) == _series(OLDER_PAIR["torchtitan"]) and _series(python) < (3, 15)
+    wanted = (OLDER_PAIR if is_older else _tested_pair(python))["torch"]
     return Finding(
         f"TorchTitan {torchtitan} does not work with torch {torch}",
         f'run `pip install "torch=={wanted}.*"`{keep}',
@@ -98,10 +102,10 @@ def _tested_pair(python: str) -> dict[str, str]:
 
 
 def untested_note(torchtitan: str, torch: str, python: str = PYTHON) -> str:
-    """Return a note if these versions are not the tested pair, else "". Unknown versions pass."""
+    """Return a note if these versions are not a tested pair, else "". Unknown versions pass."""
     pair = _tested_pair(python)
-    is_tested = (_series(torchtitan), _series(torch)) == (_series(pair["torchtitan"]), _series(pair["torch"]))
-    if is_tested or not (torchtitan and torch):
+    tested = [(_series(each["torchtitan"]), _series(each["torch"])) for each in (pair, OLDER_PAIR)]
+    if (_series(torchtitan), _series(torch)) in tested or not (torchtitan and torch):
         return ""
     return (
         f"TorchTitan {torchtitan} with torch {torch} is not the tested pair, "

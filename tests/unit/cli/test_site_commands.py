@@ -150,25 +150,23 @@ def test_here_installs_the_tested_pair_unless_that_would_replace_a_needed_build(
         }.get,
     )
     assert cli.dispatch(["build-env", "here"]) == (0 if constrained else 2)
-    assert ["--constraint" in words for words in calls if "install" in words] == constrained
+    assert ["torch==2.16.*" in words for words in calls if "install" in words] == constrained
 
 
 @pytest.mark.parametrize(
-    "torch, torchtitan, is_kept",
+    "torch, torchtitan, pins",
     [
-        ("2.16.0", "0.5.0", True),
-        ("2.14.1", "", False),
-        ("2.16.0", "0.2.2", False),
-        ("2.11.0", "0.5.0", False),
+        ("2.16.0", "0.3.0", []),
+        ("2.14.1", "", ["torchtitan==0.3.*"]),
+        ("2.16.0", "0.2.2", ["torchtitan==0.5.*"]),
+        ("2.11.0", "0.3.0", ["torch==2.16.*", "torchtitan==0.5.*"]),
     ],
 )
-def test_here_keeps_a_supported_torchtitan_or_installs_the_tested_one(
-    torch, torchtitan, is_kept, monkeypatch
-):
+def test_here_keeps_a_supported_torchtitan_or_installs_the_tested_one(torch, torchtitan, pins, monkeypatch):
     calls = []
     installed = {build_env.TORCH_VERSION: torch, build_env.TORCHTITAN_VERSION: torchtitan}
     monkeypatch.setattr(build_env, "torch_index", lambda: "")
     monkeypatch.setattr(build_env, "call", lambda *words: calls.append(words))
     monkeypatch.setattr(build_env, "output_of", lambda code: installed.get(code, ""))
     assert cli.dispatch(["build-env", "here"]) == 0
-    assert ("torchtitan==0.3.*" not in calls[-1]) == is_kept
+    assert [word for word in calls[-1] if "==" in str(word)] == pins

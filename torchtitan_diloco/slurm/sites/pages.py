@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_diloco.slurm.sites.profiles import SHIPPED, Folder, Profile, Queue, Site, load_site
-from torchtitan_diloco.slurm.sites.requirements import CUDA_12_INDEX, IMAGE, install_command
+from torchtitan_diloco.slurm.sites.requirements import CUDA_12_INDEX, IMAGE, install_command, torch_index
+from torchtitan_diloco.util.versions import OLDER_PAIR
 
 FOLDER = Path(__file__).parents[3] / "docs" / "sites"
 REACH = {
@@ -17,6 +18,8 @@ REACH = {
 }
 _GENERATED = "<!-- Generated: python -m torchtitan_diloco.slurm.sites.pages -->"
 _USUAL_COMMAND = install_command(Site())
+_OLDER_PAIR = f"PyTorch {OLDER_PAIR['torch']} and TorchTitan {OLDER_PAIR['torchtitan']}"
+_VERSIONS = "../reference/upgrading.md#tested-versions"
 _FOR_ALL_SITES = f"""\
 `torchtitan-diloco slurm sites NAME` prints a profile. Each value is *documented* by the centre or the vendor, *seen* in
 public files of runs there, or *unsure*, as of the month shown. Centres change their configuration without notice, so
@@ -31,9 +34,9 @@ Unless the site's page gives another command, run this in a checkout, with Pytho
 {_USUAL_COMMAND}
 ```
 
-It installs PyTorch for CUDA 13, and most sites' drivers are not recorded. If `nvidia-smi` on a compute node shows CUDA
-12, first run `export TORCH_INDEX_URL={CUDA_12_INDEX}`. You can instead build a
-[container image](../guides/slurm.md#container-images).
+It installs the [tested versions]({_VERSIONS}), with PyTorch for CUDA 13. Most sites' drivers are not recorded. If
+`nvidia-smi` on a compute node shows CUDA 12, first run `export TORCH_INDEX_URL={CUDA_12_INDEX}`. You then get
+{_OLDER_PAIR}. You can instead build a [container image](../guides/slurm.md#container-images).
 
 ## Start a run
 
@@ -83,13 +86,30 @@ def _install(site: Site) -> list[str]:
         )
     elif site.base_image:
         before = "Build an image on the centre's, which has its network libraries. In a checkout, run:"
+        versions = (
+            f'"torchtitan=={OLDER_PAIR["torchtitan"]}.*"' if torch_index(site) else "-c constraints.txt"
+        )
         after = (
             f"Set `slurm.image` to the path of `{IMAGE}`. Commands that call Slurm run outside the image, so also "
-            f"run `pip install -c constraints.txt .` in a virtual environment. {start}"
+            f"run `pip install {versions} .` in a virtual environment. {start}"
         )
     if site.accelerator == "cuda" and not site.driver_cuda:
         before = f"First [check the driver](README.md#install). {before}"
-    return [before, "", "```sh", command, "```", "", after]
+    return [before, "", "```sh", command, "```", "", *_older_pair(site), after]
+
+
+def _older_pair(site: Site) -> list[str]:
+    """Return a paragraph if the site's index lacks the default version of PyTorch."""
+    if not torch_index(site):
+        return []
+    platform = "ROCm 7.2" if site.accelerator == "rocm" else "CUDA 12"
+    text = (
+        f"This installs {_OLDER_PAIR}, because later versions of PyTorch have no build for {platform}. The site can "
+        "[share a run](../reference/upgrading.md#differences-between-torchtitan-versions) with sites on TorchTitan 0.5."
+    )
+    if site.accelerator == "rocm":
+        text += " If its driver runs a later ROCm, set `TORCH_INDEX_URL` to that index instead."
+    return [text, ""]
 
 
 def _job_limit(queue: Queue) -> str:
