@@ -1,5 +1,7 @@
 #!/bin/bash
-# sbatch --job-name NAME --nodes 4 --gpus-per-node 4 --time 24:00:00 slurm/island.sbatch FILE.toml ISLAND_ID [--section.key value ...]
+# sbatch --job-name NAME --nodes 4 --gpus-per-node 4 --cpus-per-task 64 --time 24:00:00 slurm/island.sbatch FILE.toml ISLAND_ID [--section.key value ...]
+#
+# Each node has one task, so give --cpus-per-task all cores of a node. Without it, Slurm may grant a single core.
 #
 # Run one island as a Slurm job, without `torchtitan-diloco slurm submit`. To chain jobs, submit several with `--dependency
 # singleton` and a job name unique to the island; each resumes from the previous one. `slurm status`, `drain` and `cancel`

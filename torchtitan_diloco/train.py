@@ -40,6 +40,7 @@ from torchtitan_diloco.errors import (
 from torchtitan_diloco.island.accelerator import (
     UnusableAccelerator,
     has_allocated_gpus,
+    local_ranks,
     require_allocated_gpus,
 )
 from torchtitan_diloco.island.lifecycle.failures import classify_failure, threads_watched
@@ -55,8 +56,9 @@ from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.store.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths
 from torchtitan_diloco.store.milestone_progress import forget_command
+from torchtitan_diloco.util.cores import MORE_CORES, core_shortage
+from torchtitan_diloco.util.interfaces import choose_interface
 from torchtitan_diloco.util.logs import hush_clients
-from torchtitan_diloco.util.network import interface_between_nodes
 from torchtitan_diloco.util.process import LAUNCHER_PID, die_with_parent, quick_imports
 from torchtitan_diloco.util.runtime import describe_failure
 from torchtitan_diloco.workflows.check import findings
@@ -90,14 +92,15 @@ def require_torchrun(arguments: Sequence[str], module: str = "torchtitan_diloco.
         )
 
 
-def choose_interface() -> None:
-    """Make gloo use the network interface of torchrun's rendezvous.
-
-    By default gloo resolves the host name, which /etc/hosts often maps to 127.0.1.1.
-    """
-    several = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > 1  # nodes, as torchrun counts them
-    if several and not os.environ.get("GLOO_SOCKET_IFNAME"):
-        os.environ["GLOO_SOCKET_IFNAME"] = interface_between_nodes(os.environ["MASTER_ADDR"])
+def prepare_node() -> None:
+    """Choose Gloo's interface. One rank of each node names it, and warns if the node's GPUs have too few cores."""
+    interface = choose_interface()
+    if os.environ["LOCAL_RANK"] != "0":
+        return
+    if interface and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
+        say(f"{os.uname().nodename} sends weights to the island's other nodes over Gloo on {interface}")
+    if has_allocated_gpus() and (shortage := core_shortage(local_ranks(), has_gpus=True)):
+        say(f"warning: {shortage}; {MORE_CORES}")
 
 
 def find_lighthouse(resolved: Resolved, folder: Path | None = None) -> None:
@@ -355,7 +358,7 @@ class IslandProcess:
 
     def _prepare(self, resolved: Resolved, folder: Path) -> None:
         """Take the folder and make the quick checks, before the slow import of the trainer. Raises UserError."""
-        choose_interface()
+        prepare_node()
         self.claim(resolved, folder)
         StackWriter(folder, int(os.environ["RANK"])).start()
         if self._lease is not None and (names := resolved.config.job.callbacks):

@@ -23,7 +23,7 @@ from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import HubUnavailable, Rejected, Resumable, RunEnded
-from torchtitan_diloco.island.accelerator import require_allocated_gpus, spare_cores
+from torchtitan_diloco.island.accelerator import require_allocated_gpus, spare_cores, starved_job
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.frozen import checksum_of_frozen, marked_without_frozen
 from torchtitan_diloco.island.group import IslandGroup
@@ -229,6 +229,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         trace.state("running")
         if notice := os.environ.get(FEWER_NODES):
             trace.alert("fewer_nodes", notice)
+        if notice := starved_job():
+            trace.alert("few_cores", notice)
         return trace
 
     def _build_guards(self, setup: semi_sync.Setup) -> None:

@@ -24,6 +24,7 @@ def test_the_report_of_the_job_is_printed(login):
     options = ("--nodes=2", "--only=fabric,cpu", "--output=it passes", "--optimizer.beta2=0.99")
     printed = login(*SELFTEST, *options, timeout_s=400)
     assert "pass  fabric" in printed and "4 ranks on 2 nodes over gloo" in printed
+    assert "gather over Gloo" in printed and "Gloo carries the weights of a sync over" in printed
     assert "optimizer.beta2 = 0.99" in printed
     assert "pass  cpu" in printed and "torchft" in printed and "selftest passed" in printed
 

@@ -175,23 +175,25 @@ def test_an_island_whose_lighthouse_is_down_has_stopped_and_not_failed(
 def test_gloo_meets_other_nodes_where_torchrun_has_and_not_where_the_hosts_name_leads(
     monkeypatch: pytest.MonkeyPatch, nodes: str, said: str, interface: str
 ) -> None:
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
     monkeypatch.setenv("GROUP_WORLD_SIZE", nodes)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", said)
-    train.choose_interface()
+    train.prepare_node()
     assert os.environ["GLOO_SOCKET_IFNAME"] == interface
 
 
 @pytest.mark.parametrize(
     "connected_from, interface",
-    [("::ffff:10.1.0.1", "ib0"), ("10.1.0.1", "ib0"), ("127.0.0.1", "eth0")],
+    [("::ffff:10.1.0.1", "eth1"), ("10.1.0.1", "eth1"), ("127.0.0.1", "eth0")],
     ids=["IPv6 socket", "IPv4 socket", "no connection to another node"],
 )
 def test_a_head_node_whose_name_resolves_to_loopback_chooses_a_real_interface(
     monkeypatch: pytest.MonkeyPatch, connected_from: str, interface: str
 ) -> None:
     addresses = {"lo": "127.0.0.1", "down0": "10.3.0.1", "usb0": "169.254.0.2", "eth0": "10.2.0.1"}
-    addresses["ib0"] = "10.1.0.1"
+    addresses["eth1"] = "10.1.0.1"
     found = {name: [SimpleNamespace(family=socket.AF_INET, address=ip)] for name, ip in addresses.items()}
     states = {name: SimpleNamespace(isup=name != "down0") for name in addresses}
     connections = [
@@ -201,8 +203,10 @@ def test_a_head_node_whose_name_resolves_to_loopback_chooses_a_real_interface(
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
     monkeypatch.setattr(psutil, "net_if_stats", lambda: states)
     monkeypatch.setattr(psutil.Process, "net_connections", lambda *_: connections)
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
     monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
     monkeypatch.setenv("MASTER_ADDR", "127.0.1.1")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "")
-    train.choose_interface()
+    train.prepare_node()
     assert os.environ["GLOO_SOCKET_IFNAME"] == interface

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.util.cores import MORE_CORES, core_shortage, node_cores
 
 VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 DRIVERS = (
@@ -54,8 +55,20 @@ def spare_cores() -> int:
     """
     if os.environ.get("OMP_NUM_THREADS", "1") != "1":
         return 1  # torch has those threads already
-    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    return max(1, len(os.sched_getaffinity(0)) - ranks)
+    return max(1, len(os.sched_getaffinity(0)) - local_ranks())
+
+
+def local_ranks() -> int:
+    """Return the number of ranks that torchrun has started on this node."""
+    return int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+
+
+def starved_job() -> str:
+    """Return the message of the `few_cores` alert if a Slurm job's GPU ranks leave no core for a sync, and else ""."""
+    ranks = local_ranks()
+    if "SLURM_JOB_ID" not in os.environ or not has_allocated_gpus() or node_cores() > ranks:
+        return ""
+    return f"{core_shortage(ranks, has_gpus=True)}, so its GPUs wait; {MORE_CORES}"
 
 
 def _allocation() -> str | None:

@@ -1,4 +1,4 @@
-"""Run, verify and time the collectives that training sends between an island's nodes.
+"""Run, verify and time the collectives that training and a sync send between an island's nodes.
 
 ``selftest`` starts this module under torchrun, with a result file and the profile's ``fabric_gbit`` (0 if unknown).
 Rank 0 rewrites the file before each stage, so that a hang leaves the name of its stage behind.
@@ -18,12 +18,14 @@ import torch.distributed as dist
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.store.events import write_json
-from torchtitan_diloco.util.network import interface_between_nodes
+from torchtitan_diloco.util.interfaces import choose_interface
 from torchtitan_diloco.util.process import die_with_parent
 
 GPU_ELEMENTS = 1 << 27
 """About one layer of a large model, so that the bandwidth and not the latency decides the time."""
 CPU_ELEMENTS = 1 << 21
+GATHER_ELEMENTS = 1 << 24
+"""A gateway's part of a large model's fragment is at least this large."""
 REPEATS = 5
 
 
@@ -34,12 +36,14 @@ class Collective:
     Attributes:
         run: Fills ``output``. Takes the process group as ``group``.
         node_bytes: The fewest bytes that any algorithm must send from or to the first node.
+        backend: That of the process group; None for the device's own.
     """
 
     run: Callable[..., object]
     output: torch.Tensor
     expected: torch.Tensor
     node_bytes: int
+    backend: str | None = None
 
 
 @dataclass(frozen=True)
@@ -88,11 +92,22 @@ class Collectives:
         remote = sum(sum(self._parts(rank)[self.per_node :]) for rank in range(self.per_node))
         return Collective(run, output, expected, remote * output.itemsize)
 
+    def gather(self) -> Collective:
+        """Send a float32 shard from every rank to the first rank of each node, as a sync does over Gloo."""
+        sent_counts = [self.shard * (peer % self.per_node == 0) for peer in range(self.size)]
+        received_counts = [sent_counts[self.rank]] * self.size
+        sent = torch.cat([self._values(self.rank, count) for count in sent_counts]).float()
+        expected = torch.cat([self._values(peer, n) for peer, n in enumerate(received_counts)]).float()
+        output = torch.empty_like(expected)
+        run = partial(dist.all_to_all_single, output, sent, received_counts, sent_counts)
+        remote = (self.size - self.per_node) * self.shard
+        return Collective(run, output, expected, remote * output.itemsize, "gloo")
+
 
 def measure_gbit(collective: Collective, control: dist.ProcessGroup) -> float:
     """Return the best rate per node. Raises RuntimeError if a value arrives wrong."""
     # Training has several communicators, and some wrong settings hang only those after the first.
-    group = dist.new_group()
+    group = dist.new_group(backend=collective.backend)
     synchronize = torch.get_device_module(collective.output.device).synchronize
     seconds = torch.zeros(REPEATS)
     for repeat in range(REPEATS):
@@ -126,22 +141,23 @@ def main(file: Path, profile_gbit: int) -> None:
     backend = dist.get_default_backend_for_device(device)
     layout = f"{size} ranks on {size // per_node} nodes over {backend}"
     rates: dict[str, float] = {}
+    found = {"layout": layout, "gbit": rates, "profile_gbit": profile_gbit, "interface": choose_interface()}
 
     def begin(stage: str) -> None:
         if rank == 0:
-            write_json(file, {"stage": stage, "layout": layout, "gbit": rates, "profile_gbit": profile_gbit})
+            write_json(file, {"stage": stage, **found})
 
     begin("connection of the ranks")
-    if not os.environ.get("GLOO_SOCKET_IFNAME"):  # as in the trainer, which uses gloo beside NCCL
-        os.environ["GLOO_SOCKET_IFNAME"] = interface_between_nodes(os.environ["MASTER_ADDR"])
     dist.init_process_group(backend)
     control = dist.new_group(backend="gloo")
     assert isinstance(control, dist.ProcessGroup)
     collectives = Collectives(rank, size, per_node, elements // size, device)
+    on_host = Collectives(rank, size, per_node, min(elements, GATHER_ELEMENTS) // size, torch.device("cpu"))
     stages = {
         "all-gather": collectives.all_gather,
         "reduce-scatter": collectives.reduce_scatter,
         "all-to-all": collectives.all_to_all,
+        "gather over Gloo": on_host.gather,
     }
     for stage, build in stages.items():
         begin(stage)

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.run import RunConfig, SlurmConfig
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.slurm.restarts import node_counts
 from torchtitan_diloco.slurm.sites.profiles import Profile, Queue, Site
+from torchtitan_diloco.util.cores import needed_cores
 from torchtitan_diloco.util.units import slurm_seconds
 
 GAP = "-gap"
@@ -21,6 +22,8 @@ PREPARE = "-prepare"
 """Likewise for the job that prepares the island's data."""
 PREPARE_LATER = "-later" + PREPARE
 """Likewise for the job that prepares the optional sources, for which no job waits."""
+_WHOLE_NODES = re.compile(r"--exclusive(?!\S)")
+"""With a value, as in ``--exclusive=user``, the job gets only the CPUs that it asks for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,24 @@ class Job:
         allowed = min((queue.min_nodes for queue in self._fitting()), default=1)
         least = min(count for count in self.node_counts if count >= allowed) if self.time_min else self.nodes
         return f"{least}-{self.nodes}" if least < self.nodes else str(self.nodes)
+
+    @property
+    def cores(self) -> int:
+        """The CPU cores of a node. If the profile does not know them, the job asks for as many as it needs."""
+        if self.profile.gives("cpus_per_node"):
+            return min(self.site.cpus_per_node, self.site.cpus_per_task or self.site.cpus_per_node)
+        return self.site.cpus_per_task or needed_cores(self.ranks, self.site.accelerator != "none")
+
+    @property
+    def cpus_per_task(self) -> int | None:
+        """The value of ``--cpus-per-task``, without which a job may get one CPU; None if other options ask for cores."""
+        options = " ".join((*self.site.directives, *self.wanted.directives))
+        if "--cpus-per-gpu" in options:  # sbatch refuses the two together
+            return None
+        if self.site.cpus_per_task is not None:
+            return self.site.cpus_per_task or None
+        # A whole node has all its cores, even if the profile is wrong about their number.
+        return None if self.site.exclusive or _WHOLE_NODES.search(options) else self.cores
 
     @property
     def account(self) -> str:

@@ -260,8 +260,8 @@ def directives(job: Job) -> Iterator[str]:
         yield "--ntasks-per-node=1"
     if len(job.node_counts) > 1:
         yield "--no-kill"  # keep the allocation when a node fails
-    if site.cpus_per_task:
-        yield f"--cpus-per-task={site.cpus_per_task}"
+    if job.cpus_per_task:
+        yield f"--cpus-per-task={job.cpus_per_task}"
     if site.threads_per_core:
         yield f"--threads-per-core={site.threads_per_core}"
     if site.gpu_directive != "none" and site.accelerator != "none":

@@ -179,11 +179,19 @@ def interface_between_nodes(master: str) -> str:
         used = [one for one in connections if one.raddr and (is_host_name or one.laddr.port in ports)]
         candidates += [one.laddr.ip.removeprefix("::ffff:") for one in used]
     if is_host_name:
-        up = {name for name, status in psutil.net_if_stats().items() if status.isup}
-        for name, found in psutil.net_if_addrs().items():
-            with suppress(UserError):  # the interface has no usable address
-                candidates += [_address_of(name, found)] if name in up else []
+        candidates += usable_interfaces().values()
     return _interface_of(min(candidates, key=_is_loopback_ip))
+
+
+def usable_interfaces() -> dict[str, str]:
+    """Return an address of each interface that is up and has one, in the system's order."""
+    up = {name for name, status in psutil.net_if_stats().items() if status.isup}
+    usable = {}
+    for name, found in psutil.net_if_addrs().items():
+        if name in up:
+            with suppress(UserError):  # the interface has no usable address
+                usable[name] = _address_of(name, found)
+    return usable
 
 
 def _interface_of(local: str) -> str:

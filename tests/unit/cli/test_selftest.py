@@ -96,11 +96,21 @@ def test_the_job_has_several_nodes_only_for_the_fabric(words: str, nodes: int, c
 
 
 @pytest.mark.parametrize(
-    "profile_gbit, verdict, detail", [(0, "pass", "not judged"), (100, "pass", "25.0%"), (800, "fail", "TCP")]
+    "profile_gbit, gloo_gbit, verdict, detail",
+    [
+        (0, 9, "pass", "not judged"),
+        (100, 9, "pass", "25.0%"),
+        (800, 9, "fail", "TCP"),
+        (100, 0.9, "fail", "over eno1, at less than 2 Gbit/s"),
+        (0, 0.9, "pass", "gloo_ifname"),
+        (1, 0.9, "pass", "gloo_ifname"),
+    ],
 )
-def test_the_slower_of_fsdps_rates_is_compared_with_the_profile(profile_gbit, verdict, detail) -> None:
-    rates = {"all-gather": 90, "reduce-scatter": 25, "all-to-all": 1}
-    result = {"stage": "done", "layout": "", "gbit": rates, "profile_gbit": profile_gbit}
+def test_the_rates_of_fsdp_and_gloo_are_compared_with_the_profile(
+    profile_gbit, gloo_gbit, verdict, detail
+) -> None:
+    rates = {"all-gather": 90, "reduce-scatter": 25, "all-to-all": 1, "gather over Gloo": gloo_gbit}
+    result = {"stage": "done", "layout": "", "gbit": rates, "profile_gbit": profile_gbit, "interface": "eno1"}
     Path("fabric").mkdir()
     Path("fabric/result.json").write_text(json.dumps(result))
     check = selftest.run_check(checks.Suite(Path()), "fabric")

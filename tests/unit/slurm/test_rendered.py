@@ -71,6 +71,35 @@ def test_options_of_sbatch_that_are_given_one_by_one_all_count(render: Render) -
     assert "#SBATCH --nice=5\n#SBATCH --comment=x\n" in script
 
 
+@pytest.mark.parametrize("site", site_names())
+def test_the_job_of_every_site_asks_for_cores(render: Render, site: str) -> None:
+    assert re.search(r"^#SBATCH --(cpus-per-task=\d\d+|exclusive)$", render(site), re.MULTILINE)
+
+
+@pytest.mark.parametrize(
+    "profile, directive, asked",
+    [
+        ("cpus_per_node = 48", "--nice=1", ["48"]),
+        ("cpus_per_node = 48\ncpus_per_task = 96", "--nice=1", ["96"]),
+        ("", "--nice=1", ["8"]),
+        ('accelerator = "none"', "--nice=1", ["4"]),
+        ("cpus_per_node = 48\ncpus_per_task = 0", "--nice=1", []),
+        ("cpus_per_node = 48\nexclusive = true", "--nice=1", []),
+        ("cpus_per_node = 48", "--exclusive", []),
+        ("cpus_per_node = 48", "--exclusive=user", ["48"]),
+        ("cpus_per_task = 48", "--cpus-per-gpu=6", []),
+        ("cpus_per_node = 48", "--cpus-per-task=12", ["48", "12"]),
+    ],
+)
+def test_a_job_asks_for_its_nodes_cores(
+    render: Render, profile: str, directive: str, asked: list[str]
+) -> None:
+    Path("sites").mkdir()
+    Path("sites/own.toml").write_text(f"gpus_per_node = 4\n{profile}")
+    script = render("own", f"--slurm.directives={directive}")
+    assert re.findall(r"^#SBATCH --cpus-per-task=(.*)", script, re.MULTILINE) == asked
+
+
 def test_the_compile_cache_can_be_turned_off(render: Render) -> None:
     assert "\nkeep_caches=\n" in render("leonardo", "--slurm.keep_compile_cache", "false")
 

@@ -46,7 +46,7 @@ KINDS = (
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "load_step",
     "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
     NOT_JOINED, "fork", "probation", "site_behind", "stale", "thread", "milestone_command", "share", NO_DATA,
-    MISSING_SOURCE, MISSED_STAGE,
+    MISSING_SOURCE, MISSED_STAGE, "few_cores",
 )  # fmt: skip
 """The kinds of this package. Plug-ins may raise others."""
 OF_THE_RESULT = (

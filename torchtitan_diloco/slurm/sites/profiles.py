@@ -86,7 +86,7 @@ class Site:
     gpus_per_node: int = 1
     """Visible GPUs per node, with one process each; an MI250X counts as two."""
     cpus_per_node: int = 1
-    """CPU cores per node."""
+    """CPU cores that a job can use on one node; absent = a job asks for one per process, and four more with GPUs."""
     memory_gb: int | None = None
     """Host memory that a job can use on one node; absent = not known."""
     driver_cuda: str = ""
@@ -105,7 +105,7 @@ class Site:
     gpu_directive: Literal["gres", "gpus-per-node", "none"] = "gpus-per-node"
     """sbatch option that requests GPUs."""
     cpus_per_task: int | None = None
-    """CPUs for each node's single task; absent = not requested."""
+    """CPUs for each node's single task; absent = `cpus_per_node`, or the whole node with `exclusive`; 0 = not requested."""
     threads_per_core: int | None = None
     """Hardware threads per core; absent = not requested."""
     exclusive: bool = False
@@ -137,7 +137,7 @@ class Site:
     nccl_ib_hca: str = ""
     """InfiniBand adapters for NCCL; "" = automatic."""
     gloo_ifname: str = ""
-    """Interface for gloo within the island; "" = the interface that routes to the first node."""
+    """Interface for Gloo, which carries the weights between an island's nodes; "" = chosen as NCCL chooses its own."""
     env: list[str] = field(default_factory=list)
     """Extra environment variables, each `NAME=value`."""
     node_local_dir: str = "/tmp"
@@ -199,6 +199,10 @@ class Profile:
     name: str
     site: Site
     origins: dict[str, Origin]
+
+    def gives(self, key: str) -> bool:
+        """Return whether one of the profile's files sets the key."""
+        return self.origins[key].place != DEFAULT
 
     def sure(self, key: str) -> bool:
         """Return whether the value is reliable enough to reject a job."""
@@ -305,8 +309,9 @@ def _values(written: dict[str, Any], path: KeyPath, reader: Reader) -> dict[str,
     cuda = values.get("driver_cuda", "")
     if not re.fullmatch(r"([0-9]{1,2}(\.[0-9]+)*)?", cuda):
         reader.problem((*path, "driver_cuda"), f'must be a CUDA version such as "12.2", got "{cuda}"')
-    if (rate := values.get("fabric_gbit")) is not None and rate < 1:
-        reader.problem((*path, "fabric_gbit"), f"must be at least 1, got {rate}")
+    for name, least in {"fabric_gbit": 1, "cpus_per_node": 1, "cpus_per_task": 0}.items():
+        if (number := values.get(name)) is not None and number < least:
+            reader.problem((*path, name), f"must be at least {least}, got {number}")
     for name, value in values.items():
         for text in value if isinstance(value, list) else [value]:
             if isinstance(text, str) and (problem := _unsafe_in_script(name, text)):

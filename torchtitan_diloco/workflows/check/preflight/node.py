@@ -1,4 +1,4 @@
-"""Check a compute node's GPUs, memory, network plug-in and local storage, on the node or from the site's profile."""
+"""Check a compute node's GPUs, cores, memory, network plug-in and local storage, on the node or from the site's profile."""
 
 import math
 import os
@@ -20,6 +20,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.accelerator import has_allocated_gpus
 from torchtitan_diloco.island.lifecycle.lease import outlives_its_job
 from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.util.cores import MORE_CORES, core_shortage, node_cores
 from torchtitan_diloco.util.files import nearest_there
 from torchtitan_diloco.util.units import size
 from torchtitan_diloco.util.versions import installed
@@ -62,9 +63,10 @@ def node_probes(config: RunConfig, first: bool = True) -> list[Probe]:
     table = config.table_of(config.island.id) or config.slurm
     probes = [_gpus(table.ranks or 0, Path(island_folder(config))), _local(os.environ.get("TMPDIR", "/tmp"))]
     probes.append(toolchain_probe(gpus=has_allocated_gpus()))
+    ranks = table.ranks or _slurm_number("GPUS_ON_NODE") or 1
+    probes.append(_node_cores_probe(ranks))
     if first:
         nodes = _slurm_number("JOB_NUM_NODES") or table.nodes or 1
-        ranks = table.ranks or _slurm_number("GPUS_ON_NODE") or 1
         probes += [_node_memory_probe(config, nodes, ranks), *_node_fabric_probes(nodes), _versions()]
     return probes
 
@@ -237,6 +239,17 @@ def _slurm_number(name: str) -> int:
     """Return the number in the variable SLURM_``name``, or 0."""
     value = os.environ.get(f"SLURM_{name}", "")
     return int(value) if value.isdecimal() else 0
+
+
+def _node_cores_probe(ranks: int) -> Probe:
+    """Count the job's cores on this node. Too few only slow the island, so they are no failure."""
+
+    def look(until: float) -> list[Row]:
+        shortage = core_shortage(ranks, has_allocated_gpus())
+        return [probe.row("warn", shortage) if shortage else probe.row("ok", str(node_cores()))]
+
+    probe = Probe("CPU cores", "here", os.uname().nodename, MORE_CORES, look)
+    return probe
 
 
 def _node_memory_probe(config: RunConfig, nodes: int, ranks: int) -> Probe:

@@ -49,7 +49,12 @@ def _job(job: Job) -> Probe:
         try:
             seen = try_out("\n".join(["#!/bin/bash", *(f"#SBATCH {o}" for o in options), ""]))
         except Refused as refused:
-            return [slurm.row("fail", str(refused), "correct [slurm] in the run's file")]
+            remedy = "correct [slurm] in the run's file"
+            if (job.cpus_per_task or 1) > 1:
+                remedy += (
+                    f", or the profile's cpus_per_task if a job cannot get {job.cpus_per_task} CPUs of a node"
+                )
+            return [slurm.row("fail", str(refused), remedy)]
         return [slurm.row("ok", seen)]
 
     slurm = Probe("job", "here", job.name, "Slurm does not answer: try again later, or ask the site", asked)

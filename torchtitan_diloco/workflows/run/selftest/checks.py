@@ -64,6 +64,11 @@ _FABRIC_REMEDY = (
     "compare the profile's address_suffix, interfaces and env with the centre's guide, check that NCCL finds its network "
     "plug-in, and repeat with NCCL_DEBUG=INFO (docs/guides/large-models.md#test-the-network-between-nodes)"
 )
+LEAST_GLOO_GBIT = 2.0
+"""A lower rate of Gloo suggests a management network, which often has 1 Gbit/s."""
+_GLOO_REMEDY = (
+    "set the profile's gloo_ifname to the fast network, which `ip -brief address` lists on a compute node"
+)
 
 # The nodes meet as in `launch` and `run_node` of slurm/island.sbatch. torchrun needs up to 30 s to kill its ranks.
 _FABRIC_STEP = r"""log() { echo "$*" >&2; }
@@ -281,14 +286,21 @@ def judge_fabric(folder: Path) -> str:
     rates = result["gbit"]
     listed = ", ".join(f"{name} {rate:.1f}" for name, rate in rates.items())
     seen = f"{result['layout']}, in Gbit/s per node: {listed}"
-    if not result["profile_gbit"]:
+    seen += f"\nGloo carries the weights of a sync over {result['interface']}"
+    profile_gbit = result["profile_gbit"]
+    gloo_gbit = rates["gather over Gloo"]
+    if gloo_gbit < LEAST_GLOO_GBIT:
+        seen += f", at less than {LEAST_GLOO_GBIT:g} Gbit/s, so a large model would wait; {_GLOO_REMEDY}"
+    if not profile_gbit:
         return f"{seen}\nthe rates were not judged, because the site's profile has no fabric_gbit"
-    share = min(rates["all-gather"], rates["reduce-scatter"]) / result["profile_gbit"]
-    seen += f"\nFSDP's collectives reach {share:.1%} of the profile's fabric_gbit ({result['profile_gbit']})"
+    share = min(rates["all-gather"], rates["reduce-scatter"]) / profile_gbit
+    seen += f"\nFSDP's collectives reach {share:.1%} of the profile's fabric_gbit ({profile_gbit})"
     require(
         share >= LEAST_FABRIC_SHARE,
         f"{seen}; below {LEAST_FABRIC_SHARE:.0%}, they probably go over TCP\n{_FABRIC_REMEDY}",
     )
+    # A site whose whole fabric is slow has no better interface.
+    require(gloo_gbit >= min(LEAST_GLOO_GBIT, LEAST_FABRIC_SHARE * profile_gbit), seen)
     return seen
 
 
