@@ -46,7 +46,7 @@ run_spanning() { "$1/bin/python" -m pytest --tiers "$2" -n "$DILOCO_TEST_WORKERS
 in_ci=(
     tests/integration/test_smoke_{hub,gloo}.py
     tests/unit/{test_titan_entry,observe/test_structured_logs}.py
-    tests/unit/titan/{v04,test_{bases,chat,frozen,loss,shipped_functions}.py}
+    tests/unit/titan/{engine,test_{bases,chat,frozen,loss,shipped_functions}.py}
     tests/unit/compat/test_released_{runs,formats,formats_0_3,formats_0_4,formats_0_5}.py
 )
 in_full=(

@@ -38,10 +38,10 @@ from tests.helpers.optional_torchft import require_torchft
 from tests.helpers.seeds import SEED
 from torchtitan_diloco.net import tokens
 from torchtitan_diloco.util import runtime
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress"]
-collect_ignore = [] if V04 else ["unit/titan/v04"]
+collect_ignore = ["unit/titan/engine" if TITAN_03 else "unit/titan/v03"]
 
 # No deadline per example: other work shares the CPUs, and each test has its own timeout.
 settings.register_profile(
@@ -101,7 +101,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if folder not in TIMEOUTS_S:
             raise pytest.UsageError(f"{item.path}: tests live in one of {sorted(TIMEOUTS_S)} below tests/")
         item.add_marker(folder)
-        if V04 and item.get_closest_marker("titan03"):
+        if not TITAN_03 and item.get_closest_marker("titan03"):
             item.add_marker(pytest.mark.skip(reason="needs TorchTitan 0.3"))
         if not any(map(item.get_closest_marker, ("quick", "ci"))):
             item.add_marker(TIERS[folder])

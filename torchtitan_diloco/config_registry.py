@@ -43,7 +43,7 @@ from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.own_code.classes import extended
 from torchtitan_diloco.train import IslandProcess, report, require_torchrun
 from torchtitan_diloco.trainer import DiLoCoTrainer
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 CONFIGS = Path(assets.__file__).parent / "configs"
 """Links to the files in train_configs/, so that an installed package includes them."""
@@ -128,9 +128,9 @@ class FlaggedConfig(DiLoCoTrainer.Config):
 
     def _trains(self) -> bool:
         """Return False for TorchTitan's dry runs on a fake process group."""
-        if V04:
-            return bool(self.comm.backend != "fake")
-        return bool(self.comm.mode != "fake_backend")
+        if TITAN_03:
+            return bool(self.comm.mode != "fake_backend")
+        return bool(self.comm.backend != "fake")
 
     def _changes(self) -> dict[str, Any]:
         """Return the TOML keys that flags or the config function have changed since the file was read."""
@@ -281,7 +281,7 @@ def _in_entry_point() -> bool:
 def _values(config: Any) -> dict[str, Any]:
     """Return the value of each dotted TOML key that the trainer's ``config`` has a field for."""
     values = {key: getattr(config, name) for key, name in _FIELDS.items()}
-    if V04:
+    if not TITAN_03:
         values["checkpoint.create_seed_checkpoint"] = config.create_seed_checkpoint
     for key in keys():
         section, _, rest = key.partition(".")

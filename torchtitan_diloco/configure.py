@@ -30,7 +30,7 @@ from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
 from torchtitan_diloco.titan.model.spec import island_base, run_model
 from torchtitan_diloco.titan.own_code.classes import class_of
-from torchtitan_diloco.util.versions import SERIES, V04
+from torchtitan_diloco.util.versions import SERIES, TITAN_03
 
 logger = logging.getLogger(__name__)
 
@@ -169,7 +169,7 @@ def _island_settings(resolved: Resolved, quiet: bool) -> RunConfig:
     require_same_assets(config, compares_files=os.environ.get("RANK", "0") == "0")
     check_outer_plugin(config)
     config.model.flavor_version = _flavor_version(config)
-    if V04 and is_user_base(config.job.base) and "compile.enable" not in resolved.written:
+    if not TITAN_03 and is_user_base(config.job.base) and "compile.enable" not in resolved.written:
         config.compile.enable &= cpu.accelerator_present()  # TorchTitan's flavors compile by default
     if note := graphs_off_note(config):
         if _warns(quiet):
@@ -272,7 +272,7 @@ def _held_out_set(config: RunConfig, trainer: Any) -> Any:
 
 def _flavor_version(config: RunConfig) -> Any:
     """Return model.flavor_version where it can have an effect. A site with 0.3 may be in a run that has "installed"."""
-    return config.model.flavor_version if V04 and is_user_base(config.job.base) else "0.3"
+    return config.model.flavor_version if not TITAN_03 and is_user_base(config.job.base) else "0.3"
 
 
 def _open_corpora(config: RunConfig) -> dict[str, Any]:

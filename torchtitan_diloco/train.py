@@ -241,7 +241,7 @@ def end(code: int) -> NoReturn:
 def import_trainer() -> None:
     """Import the trainer, TorchTitan and torch.
 
-    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.v03.cpu``) but still wraps it in ``torch.compile``
+    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.v03.kernels``) but still wraps it in ``torch.compile``
     at import, which would make torch 2.14.1 load its compiler.
     """
     require_supported_pair()

@@ -17,14 +17,14 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import Fragment, balanced, whole_model
 from torchtitan_diloco.titan.model.outputs import forward_batch
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from torchtitan.distributed.activation_remat import FullActivationRematConfig as Recompute
-else:
+if TITAN_03:
     from torchtitan.distributed.activation_checkpoint import FullAC
 
     Recompute = FullAC.Config
+else:
+    from torchtitan.distributed.activation_remat import FullActivationRematConfig as Recompute
 
 LAYOUTS: dict[str, dict[str, Any]] = {
     "alone": {},

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-RECIPES = "torchtitan_recipes.tests.models.llama3" if V04 else "torchtitan.models.llama3.config_registry"
+RECIPES = "torchtitan.models.llama3.config_registry" if TITAN_03 else "torchtitan_recipes.tests.models.llama3"
 MODULE = f"""
 import json
 import os
@@ -16,7 +16,7 @@ from torchtitan_diloco.config_registry import with_diloco
 
 def small():
     config = llama3_debugmodel()
-    del config.{"model" if V04 else "model_spec.model"}.layers[1:]
+    del config.{"model_spec.model" if TITAN_03 else "model"}.layers[1:]
     config.hf_assets_path = "bundled:bpe2048"
     config.training.steps = 60
     return config

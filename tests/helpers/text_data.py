@@ -12,13 +12,13 @@ from datasets import Dataset, load_dataset
 from tests.helpers import checkpointed_island, islands, tiny
 from torchtitan_diloco.titan.api import MetricsProcessor
 from torchtitan_diloco.titan.validation import IslandValidator
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from torchtitan_diloco.titan.v04 import grain_loader
-else:
+if TITAN_03:
     from torchtitan.hf_datasets import DatasetConfig
     from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLoader
+else:
+    from torchtitan_diloco.titan.loaders import grain_loader
 
 SEQ_LEN = 16
 
@@ -47,21 +47,21 @@ def numbered(documents: int, files: int = 0, folder: Path = Path()) -> Any:
         with mock.patch("datasets.config.HF_HUB_OFFLINE", True):
             return load_dataset(str(folder), split="train", streaming=True, cache_dir=str(folder / ".cache"))
 
-    if V04:
-        stack = ExitStack()
-        stack.enter_context(mock.patch("datasets.load_dataset", load))
-        if files:
-            stack.enter_context(mock.patch.dict(grain_loader.DATASETS, c4_test=grain_loader.DATASETS["c4"]))
-        return stack
-    config = DatasetConfig(path="numbered", loader=load, sample_processor=lambda row: row["text"])
-    return mock.patch.dict(DATASETS, c4_test=config)
+    if TITAN_03:
+        config = DatasetConfig(path="numbered", loader=load, sample_processor=lambda row: row["text"])
+        return mock.patch.dict(DATASETS, c4_test=config)
+    stack = ExitStack()
+    stack.enter_context(mock.patch("datasets.load_dataset", load))
+    if files:
+        stack.enter_context(mock.patch.dict(grain_loader.DATASETS, c4_test=grain_loader.DATASETS["c4"]))
+    return stack
 
 
 def text_loader(workers: int = 0) -> Any:
     return (
-        grain_loader.text_loader("c4_test", None)
-        if V04
-        else HuggingFaceTextDataLoader.Config(num_workers=workers)
+        HuggingFaceTextDataLoader.Config(num_workers=workers)
+        if TITAN_03
+        else grain_loader.text_loader("c4_test", None)
     )
 
 
@@ -92,6 +92,6 @@ def documents_read(*, folder: str, steps: int, options: dict[str, Any]) -> list[
         mock.patch.object(tiny.Trainer, "forward_backward_step", autospec=True, side_effect=original) as step,
     ):
         islands.run_to_the_end(config)
-    if V04:
-        return [int(call.kwargs["microbatch_groups"][0][0].input[0]) for call in step.call_args_list]
-    return [int(call.kwargs["input_dict"]["input"][0, 0]) for call in step.call_args_list]
+    if TITAN_03:
+        return [int(call.kwargs["input_dict"]["input"][0, 0]) for call in step.call_args_list]
+    return [int(call.kwargs["microbatch_groups"][0][0].input[0]) for call in step.call_args_list]

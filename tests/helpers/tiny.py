@@ -23,14 +23,14 @@ from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import BaseDataLoader, ModelSpec, Trainer
 from torchtitan_diloco.titan.model.spec import model_spec
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from tests.helpers import titan04
-    from tests.helpers.titan04 import default_adamw
-else:
+if TITAN_03:
     from torchtitan.components.optimizer import default_adamw
     from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
+else:
+    from tests.helpers import titan_terms
+    from tests.helpers.titan_terms import default_adamw
 
 
 class NoTokenizer(BaseTokenizer):
@@ -127,51 +127,51 @@ def tiny_model_spec(
     tied: bool = False,
 ) -> ModelSpec:
     """A llama3 with fused QKV and grouped-query attention, as the large flavors, in miniature."""
-    if V04:
-        shape = ModelConfig(
-            n_layers=layers,
+    if TITAN_03:
+        rope = ComplexRoPE.Config(dim=dim // heads, max_seq_len=4096, theta=500000, scaling="llama")
+        model = llama3.Llama3Model.Config(
             dim=dim,
             vocab_size=vocab,
-            n_heads=heads,
-            n_kv_heads=kv_heads,
-            ffn_dim=2 * dim,
-            tie_embeddings=tied,
-            max_seq_len=4096,
+            enable_weight_tying=tied,
+            tok_embeddings=Embedding.Config(
+                num_embeddings=vocab,
+                embedding_dim=dim,
+                param_init=llama3._EMBEDDING_SKIP_INIT if tied else llama3._EMBEDDING_INIT,
+            ),
+            norm=RMSNorm.Config(normalized_shape=dim, param_init=llama3._NORM_INIT),
+            lm_head=Linear.Config(
+                in_features=dim, out_features=vocab, param_init=llama3._output_linear_init(dim)
+            ),
+            layers=llama3._build_llama3_layers(
+                n_layers=layers,
+                dim=dim,
+                n_heads=heads,
+                n_kv_heads=kv_heads,
+                hidden_dim=2 * dim,
+                rope=rope,
+                attn_backend="flex",
+            ),
         )
-        return ModelSpec("llama3", "tiny", model_spec(shape).model)
-    rope = ComplexRoPE.Config(dim=dim // heads, max_seq_len=4096, theta=500000, scaling="llama")
-    model = llama3.Llama3Model.Config(
+        return ModelSpec(
+            name="llama3",
+            flavor="tiny",
+            model=model,
+            parallelize_fn=llama3.parallelize_llama,
+            pipelining_fn=pipeline_llm,
+            post_optimizer_build_fn=None,
+            state_dict_adapter=None,
+        )
+    shape = ModelConfig(
+        n_layers=layers,
         dim=dim,
         vocab_size=vocab,
-        enable_weight_tying=tied,
-        tok_embeddings=Embedding.Config(
-            num_embeddings=vocab,
-            embedding_dim=dim,
-            param_init=llama3._EMBEDDING_SKIP_INIT if tied else llama3._EMBEDDING_INIT,
-        ),
-        norm=RMSNorm.Config(normalized_shape=dim, param_init=llama3._NORM_INIT),
-        lm_head=Linear.Config(
-            in_features=dim, out_features=vocab, param_init=llama3._output_linear_init(dim)
-        ),
-        layers=llama3._build_llama3_layers(
-            n_layers=layers,
-            dim=dim,
-            n_heads=heads,
-            n_kv_heads=kv_heads,
-            hidden_dim=2 * dim,
-            rope=rope,
-            attn_backend="flex",
-        ),
+        n_heads=heads,
+        n_kv_heads=kv_heads,
+        ffn_dim=2 * dim,
+        tie_embeddings=tied,
+        max_seq_len=4096,
     )
-    return ModelSpec(
-        name="llama3",
-        flavor="tiny",
-        model=model,
-        parallelize_fn=llama3.parallelize_llama,
-        pipelining_fn=pipeline_llm,
-        post_optimizer_build_fn=None,
-        state_dict_adapter=None,
-    )
+    return ModelSpec("llama3", "tiny", model_spec(shape).model)
 
 
 def tiny_trainer_config(
@@ -197,7 +197,7 @@ def tiny_trainer_config(
     """
     cpu.install()
     spec = tiny_model_spec(layers=layers, dim=dim, vocab=vocab, tied=tied)
-    config = (partial(titan04.trainer_config, cls) if V04 else cls)(
+    config = (cls if TITAN_03 else partial(titan_terms.trainer_config, cls))(
         model_spec=spec,
         loss=CrossEntropyLoss.Config(global_vocab_size=vocab),
         optimizer=default_adamw(lr=lr),
@@ -216,14 +216,14 @@ def tiny_trainer_config(
         "activation_checkpoint": None,
     }
     settings |= overrides
-    for name, value in (titan04.renamed(settings) if V04 else settings).items():
+    for name, value in (settings if TITAN_03 else titan_terms.renamed(settings)).items():
         *path, leaf = name.split(".")
         target = config
         for part in path:
             target = getattr(target, part)
         setattr(target, leaf, value)
-    if V04:
-        titan04.fit_model(config)
+    if not TITAN_03:
+        titan_terms.fit_model(config)
     cpu.adapt_config(config, user_set=overrides)
     return config
 

@@ -14,9 +14,9 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from tests.helpers import held_out_run, hf_models
 from tests.helpers.team_project import train_island
 from torchtitan_diloco import assets, cli
-from torchtitan_diloco.util.versions import V04, V05
+from torchtitan_diloco.util.versions import TITAN_04
 
-pytestmark = pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")
+pytestmark = pytest.mark.skipif(TITAN_04, reason="TorchTitan 0.4 is refused")
 
 ACCEPTED = """
 apertus apertus1p5_text arcee bitnet cwm diffllama doge ernie4_5 exaone exaone4 gemma gemma3_text gemma4_unified_text glm

@@ -8,11 +8,11 @@ import pytest
 from harness.real_run import local_run
 from tests.helpers import hf_models
 from torchtitan_diloco import cli
-from torchtitan_diloco.util.versions import V04, V05
+from torchtitan_diloco.util.versions import TITAN_04
 
 pytestmark = [
     pytest.mark.timeout(900),
-    pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused"),
+    pytest.mark.skipif(TITAN_04, reason="TorchTitan 0.4 is refused"),
 ]
 
 ISLANDS = """

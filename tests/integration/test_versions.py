@@ -19,12 +19,12 @@ from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import LighthouseProcess
 from tests.helpers.timeouts import until
 from tests.unit.compat.scenario import hub
-from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
+from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, TITAN_03
 
 OLD, NEW = os.environ.get("DILOCO_PYTHON_03", str(REPO / ".venv/bin/python")), sys.executable
 
 pytestmark = pytest.mark.skipif(
-    not (V04 and Path(OLD).exists()),
+    TITAN_03 or not Path(OLD).exists(),
     reason="needs TorchTitan 0.4 or 0.5 here, and 0.3 in .venv or DILOCO_PYTHON_03",
 )
 

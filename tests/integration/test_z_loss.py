@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.helpers.forked_ranks import facts, run_cases
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 TP = {"parallelism.tensor_parallel_degree": 2}
 BACKEND = "parallelism.spmd_backend"
@@ -19,7 +19,7 @@ LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
         {**TP, "compile.enable": True, "compile.components": ["loss"], "compile.backend": "aot_eager"},
     ),
 }
-if V04:  # it has one backend, and compiles with Inductor only
+if not TITAN_03:  # it has one backend, and compiles with Inductor only
     LAYOUTS = {"spmd_types": LAYOUTS["spmd_types"], "fsdp-tp": (4, {**TP, "batch": 1})}
 
 pytestmark = pytest.mark.timeout(600)

@@ -53,7 +53,7 @@ def _nccl_group(torchft: Any) -> None:
 PATCHES = {
     "torch.distributed.tensor._random": _no_philox,
     "torchtitan_diloco.titan.cpu": _attention_and_initialization,
-    "torchtitan_diloco.titan.v04.cpu": _masks_of_one_shape,
+    "torchtitan_diloco.titan.cpu.kernels": _masks_of_one_shape,
     "torchtitan.distributed.cudagraph": graphs.present_as_cuda,
     "torchtitan.distributed.cuda_graph": graphs.present_as_cuda,  # TorchTitan 0.4
     "torchtitan.distributed.accelerator_graph": graphs.present_as_cuda,  # TorchTitan 0.5

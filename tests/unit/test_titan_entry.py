@@ -23,7 +23,7 @@ from torchtitan_diloco.store.events import INCARNATION
 from torchtitan_diloco.store.migrations.settings import edition_1
 from torchtitan_diloco.titan.model import outputs
 from torchtitan_diloco.trainer import DiLoCoTrainer
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 pytestmark = pytest.mark.ci
 TABLES = "[[islands]]\nid = 0\n[[islands]]\nid = 1\nmetrics.log_freq = 9\n"
@@ -169,10 +169,10 @@ def test_so_does_a_job_that_resumes_in_a_folder_that_a_flag_names(enter, counts)
     checkpoint = Path("there/checkpoint/step-1")
     checkpoint.mkdir(parents=True)
     write_marker(checkpoint, CommitMarker(step=1, number=1, files={}, states=()))
-    config = enter("small_diloco", "--output-dir" if V04 else "--dump_folder", "there")
+    config = enter("small_diloco", "--dump_folder" if TITAN_03 else "--output-dir", "there")
     assert config.defaults.source is DefaultsSource.RUN
     assert config.dataloader.held_out_from == "end"
-    assert counts == {"calls": 3 if V04 else 2, "reads": 1}  # see the next test
+    assert counts == {"calls": 2 if TITAN_03 else 3, "reads": 1}  # see the next test
 
 
 @pytest.mark.parametrize("way", ["job.base", "changed_afterwards"])
@@ -186,7 +186,7 @@ def test_a_second_trainer_needs_a_new_result_of_the_function_but_no_read(enter, 
     start(enter, way)
     assert not refusals
     # TorchTitan 0.4 also builds the flavor as 0.3 defines it, for the comparison of the model's outputs.
-    assert counts == {"calls": 4 if V04 else 3, "reads": 1}
+    assert counts == {"calls": 3 if TITAN_03 else 4, "reads": 1}
 
 
 def test_a_function_that_fails_is_called_once(module, counts, monkeypatch):
@@ -227,13 +227,15 @@ def test_the_trainer_gets_the_address_of_a_moved_lighthouse(enter):
 def test_the_island_id_selects_a_table_or_is_refused(enter):
     Path("trial.toml").write_text(Path("trial.toml").read_text() + TABLES)
     assert enter("small_diloco", settings={"island.id": 1}).metrics.log_freq == 9
-    if not V04:
+    if TITAN_03:
         assert enter("small_diloco", "--island.id", "1").metrics.log_freq == 9
     assert "pass it to with_diloco" in enter("changed_afterwards", settings={"island.id": 0})
 
 
 def test_torchtitans_output_folder_is_the_one_that_the_island_holds(enter):
-    assert enter("small_diloco", "--output-dir" if V04 else "--dump_folder", "there").dump_folder == "there"
+    assert (
+        enter("small_diloco", "--dump_folder" if TITAN_03 else "--output-dir", "there").dump_folder == "there"
+    )
     assert Path("there").is_dir() and not Path("outputs").exists()
 
 

@@ -22,7 +22,7 @@ from torchtitan_diloco.config.validation.outer_step import allows_adaptive
 from torchtitan_diloco.config.validation.timeouts import commits_among_peers
 from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.util.network import is_loopback, port_of
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 LOADER_RANKS = "data.loader_ranks"
 SOURCES = "data.sources"
@@ -185,7 +185,7 @@ TABLE = (
     ),
     Defaults(
         "With your own `job.base` on TorchTitan 0.4 or later",
-        lambda c: V04 and is_user_base(c.job.base),
+        lambda c: not TITAN_03 and is_user_base(c.job.base),
         {"model.flavor_version": "installed"},
     ),
     Defaults(

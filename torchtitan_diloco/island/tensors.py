@@ -16,7 +16,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.titan.utils import canonical_fqn
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 _EXPERTS = {"w13.weight": ("w1_EFD", "w3_EFD"), "w2.weight": ("w2_EDF",)}
 _GPT_OSS_EXPERTS = {
@@ -115,7 +115,9 @@ def canonical_layout(model_parts: Iterable[nn.Module]) -> Iterator[CanonicalTens
     """Locate the canonical tensors in `model_tensors`."""
     for part in model_parts:
         for name, tensor in model_tensors([part]):
-            yield from _from_04(part, name, tensor) if V04 else [CanonicalTensor(name, name, tensor)]
+            yield from (
+                [CanonicalTensor(name, name, tensor)] if TITAN_03 else _canonical_parts(part, name, tensor)
+            )
 
 
 def buffer_names(model_parts: Iterable[nn.Module]) -> list[str]:
@@ -123,7 +125,7 @@ def buffer_names(model_parts: Iterable[nn.Module]) -> list[str]:
     return [t.name for t in canonical_layout(model_parts) if not isinstance(t.source, nn.Parameter)]
 
 
-def _from_04(part: nn.Module, name: str, tensor: torch.Tensor) -> Iterator[CanonicalTensor]:
+def _canonical_parts(part: nn.Module, name: str, tensor: torch.Tensor) -> Iterator[CanonicalTensor]:
     renamed = re.sub(
         r"\bfeed_forward\.(?=router\.|routed_experts\.|shared_experts\.|expert_bias)", "moe.", name
     )

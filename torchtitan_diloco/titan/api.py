@@ -11,11 +11,11 @@ from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common.rope import ComplexRoPE, CosSinRoPE
 
 from torchtitan_diloco.island.tensors import model_parameters
-from torchtitan_diloco.util.versions import V04, require_supported_pair
+from torchtitan_diloco.util.versions import TITAN_03, require_supported_pair
 
 require_supported_pair()
 
-if TYPE_CHECKING or not V04:
+if TYPE_CHECKING or TITAN_03:
     from torchtitan.components import metrics
     from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.components.dataloader import BaseDataLoader, DataloaderExhaustedError
@@ -39,14 +39,14 @@ else:
     from torchtitan.observability import metrics
     from torchtitan.observability.logging import init_logger
 
-    from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
-    from torchtitan_diloco.titan.v04.differences import Loggers as LoggerContainer
-    from torchtitan_diloco.titan.v04.model import ModelSpec
-    from torchtitan_diloco.titan.v04.trainer import BaseDataLoader, MetricsProcessor, Trainer, Validator
+    from torchtitan_diloco.titan.checkpoint.stored_format import CheckpointManager
+    from torchtitan_diloco.titan.engine import BaseDataLoader, MetricsProcessor, Trainer, Validator
+    from torchtitan_diloco.titan.model.flavors import ModelSpec
+    from torchtitan_diloco.titan.step_metrics import Loggers as LoggerContainer
 
-DATA_PARALLEL = "dp" if V04 else "batch"
+DATA_PARALLEL = "batch" if TITAN_03 else "dp"
 """Name of the mesh whose ranks read different data."""
-DIMS = "parallelism_context" if V04 else "parallel_dims"
+DIMS = "parallel_dims" if TITAN_03 else "parallelism_context"
 """Keyword by which TorchTitan passes a `ParallelDims`."""
 
 __all__ = [
@@ -80,40 +80,42 @@ __all__ = [
 def local_batch_size(trainer: Trainer) -> int:
     """Return the sequences of one data-parallel rank in one gradient accumulation step."""
     training = trainer.config.training
-    if V04:
-        return (
-            trainer.num_pp_microbatches * training.num_tokens_per_microbatch_per_dp_rank // training.seq_len
-        )
-    return training.local_batch_size
+    if TITAN_03:
+        return training.local_batch_size
+    return trainer.num_pp_microbatches * training.num_tokens_per_microbatch_per_dp_rank // training.seq_len
 
 
 def gradient_norm(trainer: Trainer) -> torch.Tensor:
     """Return the norm of the island's gradients on the device, without changing finite ones. All ranks must call it."""
     parameters = list(model_parameters(trainer.model_parts))
     dims = trainer.parallel_dims
-    if V04:
-        return trainer.engine.optim.gradient_clipper.clip_grad_norm_(
-            parameters, math.inf, parallelism_context=dims
+    if TITAN_03:
+        return dist_utils.clip_grad_norm_(
+            parameters,
+            math.inf,
+            foreach=True,
+            pp_mesh=dims.get_optional_mesh("pp"),
+            ep_enabled=dims.ep_enabled,
         )
-    return dist_utils.clip_grad_norm_(
-        parameters, math.inf, foreach=True, pp_mesh=dims.get_optional_mesh("pp"), ep_enabled=dims.ep_enabled
+    return trainer.engine.optim.gradient_clipper.clip_grad_norm_(
+        parameters, math.inf, parallelism_context=dims
     )
 
 
 def backward_passes(trainer: Trainer) -> int:
     """Return the gradient accumulation steps in one call of ``forward_backward_step``."""
-    return trainer.gradient_accumulation_steps if V04 else 1
+    return 1 if TITAN_03 else trainer.gradient_accumulation_steps
 
 
 def batches_per_step(trainer: Trainer) -> int:
     """Return the number of batches that a step draws from the loader."""
-    microbatches = trainer.num_pp_microbatches if V04 else trainer.num_pipeline_parallel_microbatches
+    microbatches = trainer.num_pipeline_parallel_microbatches if TITAN_03 else trainer.num_pp_microbatches
     return int(trainer.gradient_accumulation_steps * microbatches)
 
 
 def collect_skipped_garbage(trainer: Trainer, step: int, target: int) -> None:
     """Run a garbage collection that a jump from ``step`` to ``target`` skips. TorchTitan turns Python's own off."""
-    collector = trainer.engine.garbage_collector if V04 else trainer.gc_handler
+    collector = trainer.gc_handler if TITAN_03 else trainer.engine.garbage_collector
     due = target - target % collector.gc_freq
     if due > step:
         collector.run(due)
@@ -121,4 +123,4 @@ def collect_skipped_garbage(trainer: Trainer, step: int, target: int) -> None:
 
 def config_of_command_line() -> Any:
     """Call the config function and apply the flags, as ``torchtitan.train`` does."""
-    return titan_config.ConfigLoader().load() if V04 else titan_config.ConfigManager().parse_args()
+    return titan_config.ConfigManager().parse_args() if TITAN_03 else titan_config.ConfigLoader().load()

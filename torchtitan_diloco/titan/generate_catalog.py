@@ -11,12 +11,12 @@ import pkgutil
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, fields
+from dataclasses import asdict
 from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from torchtitan_diloco.config.schema.fields import get, keys, sections
+from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig
 from torchtitan_diloco.config.schema.titan_names import (
     CATALOG_ADDITIONS,
@@ -27,31 +27,12 @@ from torchtitan_diloco.config.schema.titan_names import (
 )
 from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
+from torchtitan_diloco.titan.model.registry import families, flavors, installed_bases, spec_builder
 from torchtitan_diloco.titan.own_code.classes import (
     class_of,
-    hyperparameter_values,
-    is_own,
     overridden,
-    validator_values,
 )
-from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
-
-_SECTIONS = {"profiling": "profiler", "validation": "validator"}
-"""TOML section -> TorchTitan section, where the names differ."""
-_OWN = {
-    "debug.pace_step_seconds",
-    "debug.emulate_bfloat16",
-    "debug.dump_sends",
-    "debug.inject_faults",
-    "debug.structured_logs_mb",
-    "optimizer.param_groups",  # TorchTitan's field of that name holds complete optimizers
-    "loss.num_chunks",  # if absent, the base's count is reduced to a divisor of the sequence length
-}
-
-
-def _v04() -> Any:
-    return importlib.import_module("torchtitan_diloco.titan.v04.bases")
+from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, TITAN_03
 
 
 def base_functions() -> dict[str, Callable[[], Any]]:
@@ -69,7 +50,7 @@ def base_functions() -> dict[str, Callable[[], Any]]:
 def base_config(name: str, parallelism: ParallelismConfig | None = None, as_03: bool = False) -> Any:
     """A fresh ``Trainer.Config`` from the function that job.base names.
 
-    On TorchTitan 0.4, the result of `v04.bases.builtin_base` or `call_recipe` for an island with ``parallelism``.
+    Since TorchTitan 0.4, that is a result of `bases.builtin_base` or `call_recipe` for an island with ``parallelism``.
     With ``as_03``, the user's function there gets TorchTitan's flavors as 0.3 defines them.
 
     Raises:
@@ -77,7 +58,9 @@ def base_config(name: str, parallelism: ParallelismConfig | None = None, as_03: 
     """
     if is_user_base(name):
         return _call_user_function(name, parallelism, as_03)
-    function = partial(_v04().builtin_base, name, parallelism) if V04 else base_functions().get(name)
+    function = (
+        base_functions().get(name) if TITAN_03 else partial(installed_bases().builtin_base, name, parallelism)
+    )
     if function is None:
         raise UserError(f'job.base: TorchTitan has no config function "{name}"')
     try:
@@ -107,20 +90,16 @@ def _call_user_function(name: str, parallelism: ParallelismConfig | None, as_03:
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
-    from torchtitan.models.common.decoder import Decoder
-
     from torchtitan_diloco.titan.own_code.config import call_function
 
     try:
         function = partial(call_function, name, pkgutil.resolve_name(name))
-        if V04:
-            return _v04().call_recipe(name, function, parallelism, as_03=as_03)
-        config = function()
+        return installed_bases().call_recipe(name, function, parallelism, as_03=as_03)
     except UserError:
         raise
     except ModuleNotFoundError as e:
         if (e.name or "").startswith(("torchtitan.", "torchtitan_recipes")):
-            install = INSTALL_03 if V04 else INSTALL_04
+            install = INSTALL_04 if TITAN_03 else INSTALL_03
             raise UserError(
                 f'"{name}" is written for another TorchTitan version ({e}); port it, or run `{install}`'
             ) from e
@@ -130,20 +109,6 @@ def _call_user_function(name: str, parallelism: ParallelismConfig | None, as_03:
     except Exception as e:  # the user's code can raise anything
         frame = traceback.extract_tb(e.__traceback__)[-1]
         raise UserError(f'"{name}" failed at {frame.filename}:{frame.lineno}: {type(e).__name__}: {e}') from e
-    if not isinstance(getattr(config.model_spec, "model", None), Decoder.Config):
-        raise UserError(
-            f'"{name}" must set model_spec to a model derived from Decoder; for a model of transformers, return any '
-            "of TorchTitan's, and set model.hf_config in the file"
-        )
-    if is_own(config.optimizer):
-        return config
-    if not (config.optimizer.param_groups or config.override.imports):
-        raise UserError(f'"{name}" must set optimizer, for instance to default_adamw()')
-    if not config.override.imports and any(g.optimizer_name == "Muon" for g in config.optimizer.param_groups):
-        raise UserError(
-            f'"{name}" has a Muon parameter group; set optimizer.name = "Muon" in the file instead'
-        )
-    return config
 
 
 def overriding_class(run: RunConfig, component: str) -> str:
@@ -179,59 +144,7 @@ def loads_tokenizer_files(run: RunConfig) -> bool:
 
 def values_of(config: Any) -> dict[str, Any]:
     """Return the value of every dotted TOML key that a ``Trainer.Config`` determines."""
-    if V04:
-        return _v04().values_of(config)
-    found: dict[str, Any] = {
-        "model.name": config.model_spec.name,
-        "model.flavor": config.model_spec.flavor,
-        "model.hf_assets_path": config.hf_assets_path,
-        "parallelism.expert_parallel_comm_backend": comm_backend(config.model_spec),
-        "parallelism.enable_async_tensor_parallel": config.compile.enable_async_tensor_parallel,
-        "activation_checkpoint.mode": _ac_mode(config.activation_checkpoint),
-        "job.print_config": config.debug.print_config,
-        "job.save_config_file": config.debug.save_config_file,
-    }
-    for section, table in sections().items():
-        target = getattr(config, _SECTIONS.get(section, section), None)
-        if "." not in section and target is not None:
-            shared = {f.name for f in fields(table)} & {f.name for f in fields(target)}
-            found |= {f"{section}.{name}": getattr(target, name) for name in shared}
-    loaders = {"training": config.dataloader, "validation": getattr(config.validator, "dataloader", None)}
-    for section, loader in loaders.items():
-        names = {f.name for f in fields(loader)} if loader else set()
-        for name in names & {"dataset", "dataset_path"}:
-            if isinstance(value := getattr(loader, name), str | None):  # a user's loader may take a list
-                found[f"{section}.{name}"] = value
-        if loader and is_own(loader):  # without a name, a path that ends in .jsonl would select conversations
-            found[f"{section}.dataset"] = found.get(f"{section}.dataset") or class_of(loader).__name__
-        for name in names & {f.name for f in fields(sections()[f"{section}.dataloader"])}:
-            found[f"{section}.dataloader.{name}"] = getattr(loader, name)
-    fqns = getattr(config.activation_checkpoint, "force_recompute_mm_shapes_by_fqns", None)
-    if fqns is not None:
-        found["activation_checkpoint.per_op_sac_force_recompute_mm_shapes_by_fqns"] = fqns
-    if found["parallelism.context_parallel_load_balancer"] is None:
-        found["parallelism.context_parallel_load_balancer"] = "none"
-    if groups := config.optimizer.param_groups:
-        found = optimizer_values(groups[-1]) | found  # a user's container may have a field such as lr
-    found |= validator_values(config.validator)
-    return {key: found[key] for key in keys() if key in found and key not in _OWN}
-
-
-def optimizer_values(group: Any) -> dict[str, Any]:
-    """Return the [optimizer] values of a TorchTitan parameter group."""
-    decay = 0.0 if group.optimizer_name == "Adam" else 0.01
-    torch_defaults = {"lr": 1e-3, "betas": (0.9, 0.999), "eps": 1e-8, "weight_decay": decay}
-    is_adam = group.optimizer_name in ("Adam", "AdamW")
-    options = (torch_defaults if is_adam else {}) | group.optimizer_kwargs
-    return hyperparameter_values(group.optimizer_name, options)
-
-
-def _ac_mode(section: Any) -> str:
-    from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC
-
-    # Any other policy recomputes a selection of its own.
-    modes = {type(None): "none", FullAC.Config: "full", MemoryBudgetAC.Config: "memory_budget"}
-    return next((mode for kind, mode in modes.items() if isinstance(section, kind)), "selective")
+    return installed_bases().values_of(config)
 
 
 @contextmanager
@@ -240,8 +153,8 @@ def without_hardware() -> Iterator[None]:
 
     No TOML value depends on the conversion.
     """
-    path = "torchtitan_recipes.tests.models.{}" if V04 else "torchtitan.models.{}.config_registry"
-    builder = "build_model_config" if V04 else "model_registry"
+    path = "torchtitan.models.{}.config_registry" if TITAN_03 else "torchtitan_recipes.tests.models.{}"
+    builder = "model_registry" if TITAN_03 else "build_model_config"
     modules = [importlib.import_module(path.format(model)) for model in TEXT_MODELS]
 
     def plain(registry: Callable[..., Any]) -> Callable[..., Any]:
@@ -256,13 +169,16 @@ def without_hardware() -> Iterator[None]:
     with ExitStack() as patches:
         for module in modules:
             patches.enter_context(patch.object(module, builder, plain(getattr(module, builder))))
-        for kind in _v04().differences.QUANTIZING_TRANSFORMS if V04 else ():
-            patches.enter_context(patch.object(kind, "transform", lambda self, model: model))
+        if not TITAN_03:
+            from torchtitan_diloco.titan.installed import internals
+
+            for kind in internals.QUANTIZING_TRANSFORMS:
+                patches.enter_context(patch.object(kind, "transform", lambda self, model: model))
         yield
 
 
 def make_table() -> dict[str, Any]:
-    """The content of `CATALOG_FILE`, or on TorchTitan 0.4 of `CATALOG_ADDITIONS`. Takes seconds."""
+    """The content of `CATALOG_ADDITIONS`, or on TorchTitan 0.3 of `CATALOG_FILE`. Takes seconds."""
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
@@ -275,30 +191,29 @@ def make_table() -> dict[str, Any]:
         shapes[name] = {flavor: asdict(shape_of(build(flavor).model)) for flavor in flavors(module)}
     models = {name: list(shapes.get(name, ())) for name in families()}
     version = importlib.metadata.version("torchtitan")
-    if V04:
-        shared = json.loads(CATALOG_FILE.read_text(encoding="utf-8"))["models"]
-        added = {
-            name: {f: shapes[name][f] for f in models[name] if f not in shared.get(name, ())}
-            for name in models
+    if TITAN_03:
+        with without_hardware():
+            values = {name: values_of(function()) for name, function in base_functions().items()}
+        default = RunConfig()
+        decided = [key for key in keys() if any(key in of_one for of_one in values.values())]
+        return {
+            "torchtitan": version,
+            "models": models,
+            "shapes": shapes,
+            "keys": decided,
+            "bases": {
+                name: {key: value for key, value in of_one.items() if value != get(default, key)}
+                for name, of_one in values.items()
+            },
         }
-        return {"torchtitan": version, "shapes": added}
-    with without_hardware():
-        values = {name: values_of(function()) for name, function in base_functions().items()}
-    default = RunConfig()
-    decided = [key for key in keys() if any(key in of_one for of_one in values.values())]
-    return {
-        "torchtitan": version,
-        "models": models,
-        "shapes": shapes,
-        "keys": decided,
-        "bases": {
-            name: {key: value for key, value in of_one.items() if value != get(default, key)}
-            for name, of_one in values.items()
-        },
+    shared = json.loads(CATALOG_FILE.read_text(encoding="utf-8"))["models"]
+    added = {
+        name: {f: shapes[name][f] for f in models[name] if f not in shared.get(name, ())} for name in models
     }
+    return {"torchtitan": version, "shapes": added}
 
 
 if __name__ == "__main__":
-    (CATALOG_ADDITIONS if V04 else CATALOG_FILE).write_text(
+    (CATALOG_FILE if TITAN_03 else CATALOG_ADDITIONS).write_text(
         json.dumps(make_table(), indent=1) + "\n", encoding="utf-8"
     )

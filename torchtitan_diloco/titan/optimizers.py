@@ -16,7 +16,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.titan.api import OptimizersContainer
 from torchtitan_diloco.titan.sections import config_class
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ def _for_part(config: Any, part: nn.Module) -> Any:
     """Return the container's config with one of TorchTitan's groups for each group that has parameters in ``part``."""
     numbers = group_numbers(config.settings.param_groups, [part])
     of_parameter = {t.source: numbers[t.name] for t in canonical_layout([part]) if t.name in numbers}
-    key = "optimizers" if V04 else "param_groups"
+    key = "param_groups" if TITAN_03 else "optimizers"
     (common,) = getattr(config, key)
     groups = []
     for number, group in [(None, ParamGroup(pattern=".*")), *enumerate(config.settings.param_groups)]:
@@ -100,9 +100,9 @@ def _derived(common: Any, section: OptimizerConfig, group: ParamGroup, pattern: 
         "eps": chosen("eps"),
         "weight_decay": chosen("weight_decay"),
     }
-    if V04:
-        return replace(common, pattern=pattern, **changes)
-    return replace(common, pattern=pattern, optimizer_kwargs=common.optimizer_kwargs | changes)
+    if TITAN_03:
+        return replace(common, pattern=pattern, optimizer_kwargs=common.optimizer_kwargs | changes)
+    return replace(common, pattern=pattern, **changes)
 
 
 def container_options(config: RunConfig, container: type, groups: int) -> dict[str, Any]:

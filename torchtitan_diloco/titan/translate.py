@@ -19,7 +19,7 @@ from torchtitan_diloco.titan.generate_catalog import inspected_base, values_of
 from torchtitan_diloco.titan.model.spec import is_model_of_base, island_base, run_model
 from torchtitan_diloco.titan.own_code.classes import class_of, extended, is_own, reads_own_data
 from torchtitan_diloco.titan.sections import changed_keys, refused_by_torchtitan, require_places
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 def trainer_config(
@@ -54,10 +54,10 @@ def trainer_config(
     from torchtitan_diloco.titan.loaders.tokenizer import Tokenizer
     from torchtitan_diloco.titan.model.loss import with_z_loss
 
-    if V04:
-        from torchtitan_diloco.titan.v04.translate import fill_fields
+    if TITAN_03:
+        from torchtitan_diloco.titan.v03.fields import fill_fields
     else:
-        from torchtitan_diloco.titan.v03.translate import fill_fields
+        from torchtitan_diloco.titan.fields import fill_fields
 
     base = base or island_base(config)
     given = dict(replace)
@@ -74,7 +74,7 @@ def trainer_config(
         given["loss"] = with_z_loss(given["loss"], config.loss.z_loss)
 
     if base and is_user_base(config.job.base):
-        cls = extended(cls, type(base.original if V04 else base))
+        cls = extended(cls, type(base if TITAN_03 else base.original))
     validator = _validator_class(config, base, validator_cls)
     classes = {"checkpoint": checkpoint_cls, "metrics": metrics_cls, "validator": validator}
     fill_fields(cls, config, base, classes, given)
@@ -149,7 +149,7 @@ def _with_vocabulary(loss: Any, size: int, config: RunConfig, base: Any) -> Any:
 
 def _require_validation_places(config: RunConfig, base: Any) -> None:
     """Raise UserError if the file selects data for a validator that reads its own."""
-    loader = getattr(base.validator, "dataloader", None) if not V04 else None
+    loader = getattr(base.validator, "dataloader", None) if TITAN_03 else None
     places = [field.name for part in filter(None, (base.validator, loader)) for field in fields(part)]
     names = ("dataset", "dataset_path", "steps", "sequences")
     changed = changed_keys(config, values_of(base), "validation", names)

@@ -4,7 +4,7 @@ import importlib
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-from torchtitan_diloco.util.versions import V04, require_supported_pair
+from torchtitan_diloco.util.versions import TITAN_03, require_supported_pair
 
 if TYPE_CHECKING:
     import torch
@@ -19,7 +19,7 @@ def canonical_fqn(name: str) -> str:
 
 def init_optim_state(optimizer: "torch.optim.Optimizer") -> None:
     """Allocate the optimizer's state without changing the parameters."""
-    utils = importlib.import_module(f"torchtitan.components.{'optim' if V04 else 'optimizer'}.utils")
+    utils = importlib.import_module(f"torchtitan.components.{'optimizer' if TITAN_03 else 'optim'}.utils")
     utils.init_optim_state(optimizer)
 
 

@@ -28,7 +28,7 @@ from torchtitan_diloco.titan.loaders.partition import (
 )
 from torchtitan_diloco.titan.model.loss import next_token_loss
 from torchtitan_diloco.util.logs import without_message
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 CHECKSUMS = 1 << 32
 
@@ -82,7 +82,7 @@ class OwnValidator(_FollowsRun):
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseValidator.Config):
-        if V04:  # on 0.3, the trainer requires this field of every validator
+        if not TITAN_03:  # on 0.3, the trainer requires this field of every validator
             enable: bool = False
 
     def should_validate(self, step: int) -> bool:

@@ -61,11 +61,13 @@ def _series(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
-V04 = _series(installed("torchtitan")) >= (0, 4)
-"""Whether the adapter in `v04` is used, which serves TorchTitan 0.4 and 0.5."""
-V05 = _series(installed("torchtitan")) >= (0, 5)
-SERIES = "0.5" if V05 else "0.4" if V04 else "0.3"
-INSTALL_TRANSFORMERS = 'pip install ".[transformers]"' + ("" if V05 else f' "torchtitan=={SERIES}.*"')
+TITAN_03 = _series(installed("torchtitan")) == (0, 3)
+"""Whether TorchTitan 0.3 is installed. Code that neither this flag nor ``TITAN_04`` selects is for 0.5."""
+TITAN_04 = _series(installed("torchtitan")) == (0, 4)
+SERIES = "0.3" if TITAN_03 else "0.4" if TITAN_04 else "0.5"
+INSTALL_TRANSFORMERS = 'pip install ".[transformers]"' + (
+    f' "torchtitan=={SERIES}.*"' if TITAN_03 or TITAN_04 else ""
+)
 """Without the pin, pip may replace an earlier TorchTitan in order to install the newest transformers."""
 
 

@@ -22,7 +22,7 @@ from torchtitan_diloco.errors import NotLearning
 from torchtitan_diloco.semi_sync.guard.loss import LossLevel
 from torchtitan_diloco.titan.cuda_graphs import GraphSafeTrainer
 from torchtitan_diloco.trainer import DiLoCoTrainer
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 HERE = "tests.integration.accelerator.test_cuda_graphs"
 COMMON = (
@@ -138,7 +138,7 @@ def case(name: str, size: int, settings: str, marks: Any = (), **options: bool) 
         ),
         case("gossip", 1, f"{SMALL} semi_sync.gossip.js_probe_every=1 island.rewarm_steps=0"),
         case("experts", 1, EXPERTS, pytest.mark.titan03),
-        *([case("per-pass", 1, SMALL, per_pass=True)] if V04 else []),
+        *([] if TITAN_03 else [case("per-pass", 1, SMALL, per_pass=True)]),
     ],
 )
 def test_replayed_graphs_give_the_losses_of_the_eager_run(on_simulator, new_run, size, settings, options):

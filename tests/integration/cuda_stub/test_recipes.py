@@ -13,7 +13,7 @@ import pytest
 
 from harness.real_run import REPO
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.plan.links import parse_link
 from torchtitan_diloco.workflows.plan.resources import GPU_RUNTIME, gpu_memory, tensor_memory
 from torchtitan_diloco.workflows.plan.scenario import build_scenario
@@ -101,4 +101,4 @@ def test_a_model_of_transformers_stays_within_the_planned_memory(check_memory, t
     transformers.AutoConfig.for_model("gemma3_text", **GEMMA_3_1B).save_pretrained("gemma")
     file = tmp_path / "gemma3_1b.toml"
     file.write_text(GEMMA_FILE)
-    check_memory(file, 0, f"--compile.enable={str(not V04).lower()}")  # TorchTitan 0.5 cannot compile it
+    check_memory(file, 0, f"--compile.enable={str(TITAN_03).lower()}")  # TorchTitan 0.5 cannot compile it

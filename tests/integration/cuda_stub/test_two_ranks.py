@@ -11,7 +11,7 @@ from harness.real_run import LocalRun, local_run
 from tests.cuda_stub import build
 from tests.helpers import fork_server
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 # The run never reaches its last step, so nothing depends on how fast it is stopped.
 FILE = """
@@ -105,6 +105,6 @@ def test_two_ranks_train_save_and_resume(path, settings, two_gpus, corpus, tmp_p
     used = {call.split()[0] for by_rank in channels.values() for call in by_rank["0"]}
     assert used >= {"all_gather", "reduce_scatter", "all_reduce", "transfer"}  # Muon makes the transfers
     # The cases share the cache of kernels, so only the log shows that this one has compiled its blocks.
-    assert V04 or "Compiling each TransformerBlock" in run.logs()
+    assert not TITAN_03 or "Compiling each TransformerBlock" in run.logs()
     for kernel in ("flex_attention_backward", "silu_backward"):
         assert any(Path(two_gpus["TRITON_CACHE_DIR"]).rglob(f"*{kernel}*.cubin"))

@@ -13,7 +13,7 @@ from torchtitan.components.loss import ChunkedLossWrapper
 
 from tests.helpers import tiny
 from torchtitan_diloco.island.replica import Replica, combine
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 def make_model(seed: int = 0) -> nn.Sequential:
@@ -155,7 +155,7 @@ class Decoder(nn.Module):
 @pytest.mark.parametrize("trained", [False, True])
 @pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")  # nothing changes the returned view in place
 def test_an_evaluation_does_not_change_the_order_in_which_units_are_averaged(trained):
-    tokens = torch.arange(4) if V04 else torch.arange(4)[None]
+    tokens = torch.arange(4)[None] if TITAN_03 else torch.arange(4)
     with tiny.single_rank():
         dist.init_process_group("gloo")
         mesh = init_device_mesh("cpu", (1,))

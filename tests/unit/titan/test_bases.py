@@ -10,7 +10,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.catalog import bases
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.titan.generate_catalog import without_hardware
-from torchtitan_diloco.util.versions import INSTALL_03, V04
+from torchtitan_diloco.util.versions import INSTALL_03, TITAN_03
 
 
 @pytest.mark.ci
@@ -23,7 +23,7 @@ def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.C
         f'model = {{n_layers = {layers}, hf_assets_path = "bundled:bpe2048"}}\n'
     )
     if cli.dispatch(["validate", str(file)]):
-        assert V04 and INSTALL_03 in capsys.readouterr().err
+        assert not TITAN_03 and INSTALL_03 in capsys.readouterr().err
         return
     resolved = load_config(file)
     with without_hardware():
@@ -38,7 +38,7 @@ def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.C
 
 
 @pytest.mark.ci
-@pytest.mark.skipif(V04, reason="this base is that of TorchTitan 0.3")
+@pytest.mark.skipif(not TITAN_03, reason="this base is that of TorchTitan 0.3")
 def test_the_export_check_passes_over_a_model_that_only_compute_nodes_can_build(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     file.write_text('job.base = "qwen3.qwen3_moe_deepep"\nmodel.hf_assets_path = "bundled:bpe2048"\n')

@@ -20,7 +20,7 @@ from torchtitan_diloco.data.reading.chat import ChatFile, Conversations, chat_fi
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.titan.utils import tokenizer_class
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 TOKENIZER = tokenizer_class()(tokenizer_path=str(resolve("bundled:bpe2048")))
 PAIR = b'{"question": "Who?", "answer": "He."}'
@@ -44,7 +44,7 @@ def answers(folder: Path, *settings: str, count: int = 12) -> list[int]:
         held_out_run.train(run=str(folder), overrides=[f"--{word}" for word in (*common.split(), *settings)])
     found = []
     for call in step.call_args_list:
-        labels = call.kwargs["microbatch_groups"][0][0].labels if V04 else call.kwargs["labels"]
+        labels = call.kwargs["labels"] if TITAN_03 else call.kwargs["microbatch_groups"][0][0].labels
         *text, last = labels[labels >= 0].tolist()
         assert last == TOKENIZER.eos_id
         found.append(int(re.fullmatch(r"(\d+) sons", TOKENIZER.decode(text))[1]))

@@ -14,7 +14,7 @@ from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.titan.model.shape import shape_of
 from torchtitan_diloco.titan.model.spec import model_spec
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 SHAPE = {
     "dim": 48,
@@ -115,7 +115,7 @@ def test_a_model_from_the_users_module_validates_trains_and_evaluates(tmp_path: 
             "job = {", 'job = {base = "tests.unit.titan.test_custom_models:own_config", '
         )
     )
-    assert load_config(file).config.model.flavor == ("debugmodel" if V04 else "tiny")
+    assert load_config(file).config.model.flavor == ("tiny" if TITAN_03 else "debugmodel")
     assert cli.dispatch(["validate", str(file)]) == 0
     with tiny.single_rank():
         held_out_run.train(run=str(run), overrides=[])
@@ -123,10 +123,10 @@ def test_a_model_from_the_users_module_validates_trains_and_evaluates(tmp_path: 
 
 
 def own_config() -> object:
-    if V04:
-        from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
+    if TITAN_03:
+        from torchtitan.models.llama3.config_registry import llama3_debugmodel
 
-        return replace(llama3_debugmodel(seq_len=4096), model=tiny.tiny_model_spec().model)
-    from torchtitan.models.llama3.config_registry import llama3_debugmodel
+        return replace(llama3_debugmodel(), model_spec=tiny.tiny_model_spec())
+    from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
-    return replace(llama3_debugmodel(), model_spec=tiny.tiny_model_spec())
+    return replace(llama3_debugmodel(seq_len=4096), model=tiny.tiny_model_spec().model)

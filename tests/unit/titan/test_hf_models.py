@@ -19,11 +19,11 @@ from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.tensors import model_tensors
 from torchtitan_diloco.store.migrations.settings import defaults_of
-from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS, V04, V05
+from torchtitan_diloco.util.versions import INSTALL_TRANSFORMERS, TITAN_03, TITAN_04
 from torchtitan_diloco.workflows.export.model import BlankModel
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
 
-pytestmark = [pytest.mark.ci, pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(TITAN_04, reason="TorchTitan 0.4 is refused")]
 RUN = Path("outputs/run")
 YARN = {"rope_type": "yarn", "rope_theta": 1e4, "factor": 4.0, "original_max_position_embeddings": 16}
 EXPERTS = {"moe_num_experts": 4, "moe_k": 2, "moe_intermediate_size": 16}
@@ -160,13 +160,13 @@ def require_same_step(reference, *flags):
         trainer.forward_backward_step = recording
         trainer.train()
         trainer.close()
-    if V05:
+    if TITAN_03:
+        batch = seen["input_dict"] | {"labels": seen["labels"]}
+    else:
         ((microbatch,),) = seen["microbatch_groups"]
         batch = {
             name: microbatch.as_input_dict()[name].view(2, -1) for name in ("input", "positions", "labels")
         }
-    else:
-        batch = seen["input_dict"] | {"labels": seen["labels"]}
     inputs, positions, labels = batch["input"], batch["positions"], batch["labels"]
     assert (positions == 0).sum() > len(positions) and positions.max() > WINDOW
     loss = hf_models.summed_loss(reference, inputs, positions, labels) / labels.numel()
@@ -353,7 +353,7 @@ def test_a_missing_package_gets_its_install_command(monkeypatch, capsys):
 
 def test_torchtitan_0_4_is_refused_with_the_versions_that_work(monkeypatch):
     write_run("olmo2")
-    monkeypatch.setattr(titan, "V05", False)
+    monkeypatch.setattr(titan, "TITAN_04", True)
     (message,) = titan.removed_models(load_config("run.toml").config)
     assert "torchtitan==0.5" in message and "torchtitan==0.3" in message
 

@@ -10,9 +10,9 @@ from tests.helpers.team_project import train_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.hf.comparison import effective_changes
-from torchtitan_diloco.util.versions import V04, V05
+from torchtitan_diloco.util.versions import TITAN_04
 
-pytestmark = [pytest.mark.ci, pytest.mark.skipif(V04 and not V05, reason="TorchTitan 0.4 is refused")]
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(TITAN_04, reason="TorchTitan 0.4 is refused")]
 LLAMA3 = {
     "rope_type": "llama3",
     "low_freq_factor": 1.0,

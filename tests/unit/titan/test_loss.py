@@ -9,7 +9,7 @@ from tests.helpers import held_out_run, tiny
 from tests.helpers.z_loss import reference
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.model.loss import with_z_loss, z_loss
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 LABELS = np.array([[3, 0, IGNORE_INDEX, 10], [IGNORE_INDEX, 7, 7, 1]])
 
@@ -35,7 +35,7 @@ def test_gradients_include_the_penalty_and_the_value_excludes_it(chunks: int) ->
     if chunks:
         loss_fn.set_lm_head(head)
     inputs, labels = hidden if chunks else head(hidden), torch.tensor(LABELS)
-    if V04:  # batches are flat
+    if not TITAN_03:  # batches are flat
         inputs, labels = inputs.flatten(0, 1), labels.flatten()
     loss, _ = loss_fn(inputs, labels, torch.tensor(6))
     loss.backward()

@@ -111,7 +111,7 @@ CHANGES = [
 def test_every_model_setting_has_a_case() -> None:
     # The converters choose kernels for the same weights, and need GPUs. The other two have tests below.
     tested = {key for key, *_ in CHANGES} | {"converters", "freeze", "expert_bias"}
-    # These need other models, so test_hf_models.py and v04/test_own_code.py change them.
+    # These need other models, so test_hf_models.py and engine/test_own_code.py change them.
     tested |= {"hf_fields", "hf_behavior", "flavor_version"}
     tested.add("hf_assets_repo")  # it only tells `data prepare` where to get the assets
     assert tested == {field.name for field in fields(ModelConfig)}

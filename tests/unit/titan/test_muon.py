@@ -21,7 +21,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.muon import Muon, create_stage_groups
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.translate import trainer_config
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.check import findings
 
 MUON = [
@@ -54,7 +54,7 @@ def test_embeddings_output_and_norms_stay_with_adamw() -> None:
         }
         for o in optimizers
     } == {
-        Muon: {"wqkv", "wo", "w2", *(["w13"] if V04 else ["w1", "w3"])},
+        Muon: {"wqkv", "wo", "w2", *(["w1", "w3"] if TITAN_03 else ["w13"])},
         torch.optim.AdamW: {"tok_embeddings", "lm_head", "norm", "attention_norm", "ffn_norm"},
     }
 

@@ -6,11 +6,11 @@ import pytest
 
 from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.util.versions import V04, installed
+from torchtitan_diloco.util.versions import TITAN_03, installed
 
-ONLY_04 = pytest.mark.skipif(not V04, reason="needs TorchTitan 0.4")
+ONLY_04 = pytest.mark.skipif(TITAN_03, reason="needs TorchTitan 0.4")
 WITH_ATTN_GYM = pytest.mark.skipif(
-    not (V04 and installed("attn-gym")), reason="needs TorchTitan 0.4 and attn-gym"
+    not (not TITAN_03 and installed("attn-gym")), reason="needs TorchTitan 0.4 and attn-gym"
 )
 MTP = "deepseek_v3.deepseek_v3_debugmodel_mtp"
 LORA = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel_lora"
@@ -42,7 +42,7 @@ def test_a_model_learns_resumes_and_evaluates(model: str, layers: int, base: str
     assert scored == pytest.approx(losses[7], abs=1e-2)
 
 
-@pytest.mark.skipif(V04, reason="TorchTitan 0.4 chunks this loss")
+@pytest.mark.skipif(not TITAN_03, reason="TorchTitan 0.4 chunks this loss")
 def test_chunks_are_refused_for_a_loss_that_has_none(tmp_path: Path) -> None:
     run = held_out_run.write_run(tmp_path / "run", model="deepseek_v3", layers=1)
     file = run / "config.toml"

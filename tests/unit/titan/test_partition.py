@@ -15,43 +15,43 @@ from torchtitan_diloco.outer.samples.assignment import Series
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.titan.loaders.partition import Reader, partition
 from torchtitan_diloco.titan.loaders.upstream import PartitionState
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 SECOND_OF_TWO = {"island.id": 1, "semi_sync.num_islands": 2}
 
 
 def loader_of(reader: Reader | None, workers: int = 0, infinite: bool = False) -> Any:
-    if V04:
-        from torchtitan_diloco.titan.v04.grain_loader import build_loader
+    if TITAN_03:
+        loader = replace(text_loader(workers), infinite=infinite).build(
+            dp_world_size=1,
+            dp_rank=0,
+            tokenizer=NumberTokenizer.Config().build(tokenizer_path=""),
+            seq_len=SEQ_LEN,
+            local_batch_size=1,
+        )
+        if reader is not None:
+            partition(loader, loader, reader, "training")
+        return loader
+    from torchtitan_diloco.titan.loaders.grain_loader import build_loader
 
-        if workers or reader is None:
-            pytest.skip("only the loader of TorchTitan 0.3 has workers and unlabelled positions")
-        tokenizer = NumberTokenizer.Config().build(tokenizer_path="")
-        return build_loader(
-            replace(text_loader(), repeat=infinite), reader, "training", tokenizer, SEQ_LEN, SEQ_LEN
-        )[0]
-    loader = replace(text_loader(workers), infinite=infinite).build(
-        dp_world_size=1,
-        dp_rank=0,
-        tokenizer=NumberTokenizer.Config().build(tokenizer_path=""),
-        seq_len=SEQ_LEN,
-        local_batch_size=1,
-    )
-    if reader is not None:
-        partition(loader, loader, reader, "training")
-    return loader
+    if workers or reader is None:
+        pytest.skip("only the loader of TorchTitan 0.3 has workers and unlabelled positions")
+    tokenizer = NumberTokenizer.Config().build(tokenizer_path="")
+    return build_loader(
+        replace(text_loader(), repeat=infinite), reader, "training", tokenizer, SEQ_LEN, SEQ_LEN
+    )[0]
 
 
 def state_of(loader: Any, reader: Reader) -> PartitionState:
-    if V04:
-        from torchtitan_diloco.titan.v04.grain_loader import GrainState
+    if not TITAN_03:
+        from torchtitan_diloco.titan.loaders.grain_loader import GrainState
 
         loader = GrainState(loader, reader)
     return PartitionState(loader, reader)
 
 
 def read(loader: Any, count: int | None = None) -> list[int]:
-    return [int(batch.input[0] if V04 else batch[0]["input"][0, 0]) for batch in islice(loader, count)]
+    return [int(batch[0]["input"][0, 0] if TITAN_03 else batch.input[0]) for batch in islice(loader, count)]
 
 
 def train(folder: Path, steps: int, options: dict[str, Any]) -> list[int]:

@@ -14,13 +14,15 @@ from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
 from torchtitan_diloco.titan.model.registry import comm_backend
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 pytestmark = pytest.mark.ci
 
-PACKAGES = ("torchtitan_recipes.tests.models", "torchtitan_recipes.models") if V04 else ("torchtitan.models",)
+PACKAGES = (
+    ("torchtitan.models",) if TITAN_03 else ("torchtitan_recipes.tests.models", "torchtitan_recipes.models")
+)
 WRAPPED = {"", "metrics", "tokenizer", "validator", "checkpoint"}
-if V04:
+if not TITAN_03:
     WRAPPED |= {
         "checkpointer",
         "training",
@@ -28,7 +30,7 @@ if V04:
         *(f"model.{name}.feed_forward.router" for name in ("layers", "mtp_layers")),
     }
 CHANGED = {"dump_folder", "checkpoint.enable", "checkpoint.last_save_model_only"}
-if V04:  # a disabled component is an object instead of None, and a CPU does not compile
+if not TITAN_03:  # a disabled component is an object instead of None, and a CPU does not compile
     CHANGED.add("checkpointer.last_save_model_only")
     CHANGED |= {"checkpointer", "validator", "model.local_compile.regions", "model.local_compile_regions"}
 
@@ -38,7 +40,7 @@ def shipped_functions():
         for family in pkgutil.iter_modules(importlib.import_module(package).__path__):
             try:
                 module = importlib.import_module(
-                    f"{package}.{family.name}{'' if V04 else '.config_registry'}"
+                    f"{package}.{family.name}{'.config_registry' if TITAN_03 else ''}"
                 )
             except ImportError:  # not a model, or it needs a package that TorchTitan does not require
                 continue
@@ -73,7 +75,7 @@ def test_a_function_differs_only_in_what_the_notes_name(function, tmp_path, monk
             theirs = function()
         except (ImportError, ValueError, AssertionError, RuntimeError, OSError) as error:
             pytest.skip(f"TorchTitan cannot call it on this machine: {error}")
-        model = getattr(theirs, "model", None) if V04 else theirs.model_spec.model
+        model = theirs.model_spec.model if TITAN_03 else getattr(theirs, "model", None)
         if not isinstance(model, Decoder.Config):
             pytest.skip("not a decoder model")
         Path(theirs.hf_assets_path).mkdir(parents=True, exist_ok=True)
@@ -83,9 +85,9 @@ def test_a_function_differs_only_in_what_the_notes_name(function, tmp_path, monk
             ours = with_diloco(function, "run.toml")
         except SystemExit:
             refusal = capsys.readouterr().err
-            assert V04 and re.search("which islands do not support|not supported with TorchTitan", refusal), (
-                refusal
-            )
+            assert not TITAN_03 and re.search(
+                "which islands do not support|not supported with TorchTitan", refusal
+            ), refusal
             return
     wrapped, changed = set(), set()
     compare(theirs, ours, "", wrapped, changed)

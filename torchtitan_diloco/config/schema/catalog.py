@@ -22,7 +22,7 @@ from torchtitan_diloco.config.schema.titan_names import (
 from torchtitan_diloco.config.shape import Shape
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
 from torchtitan_diloco.errors import Absent, UserError
-from torchtitan_diloco.util.versions import INSTALL_04, V04, installed
+from torchtitan_diloco.util.versions import INSTALL_04, TITAN_03, installed
 
 ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "varlen", "_varlen": "varlen"}
 """v0.2 named the attention in the flavor; 0.3.0 passes it to the registry."""
@@ -31,12 +31,12 @@ ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "va
 @cache
 def _table() -> dict[str, Any]:
     table: dict[str, Any] = json.loads(CATALOG_FILE.read_text(encoding="utf-8"))
-    own = json.loads(CATALOG_ADDITIONS.read_text(encoding="utf-8")) if V04 else table
+    own = table if TITAN_03 else json.loads(CATALOG_ADDITIONS.read_text(encoding="utf-8"))
     if installed("torchtitan") not in ("", own["torchtitan"]):
         from torchtitan_diloco.titan.generate_catalog import make_table
 
         own = make_table()
-    if not V04:
+    if TITAN_03:
         return own
     for name, shapes in own["shapes"].items():
         table["shapes"][name] = table["shapes"].get(name, {}) | shapes
@@ -86,7 +86,7 @@ def base_values(config: RunConfig) -> dict[str, Any]:
 def unknown_model(name: str, flavor: str) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for an unsupported model or unknown flavor."""
     models: dict[str, list[str]] = _table()["models"]
-    if name in NEW_TEXT_MODELS and not V04:
+    if name in NEW_TEXT_MODELS and TITAN_03:
         yield "model.name", f'"{name}" needs TorchTitan 0.4 or later; run `{INSTALL_04}`'
     elif name not in text_models():
         near = nearest_choice(name, text_models())

@@ -3,11 +3,11 @@
 from pathlib import Path
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.util.versions import V04, V05
+from torchtitan_diloco.util.versions import TITAN_03, TITAN_04
 
 CATALOG_FILE = Path(assets.__file__).parent / "torchtitan.json"
 """The catalog of models and config functions; see `catalog`."""
-CATALOG_ADDITIONS = CATALOG_FILE.with_name("torchtitan_05.json" if V05 else "torchtitan_04.json")
+CATALOG_ADDITIONS = CATALOG_FILE.with_name("torchtitan_04.json" if TITAN_04 else "torchtitan_05.json")
 """The families and flavors that 0.4 or 0.5 adds. Everything else means there what it does on 0.3."""
 
 TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
@@ -44,7 +44,7 @@ PIPELINE_SCHEDULES = (
 
 def text_models() -> tuple[str, ...]:
     """Names that model.name can have with the installed TorchTitan."""
-    return TEXT_MODELS + NEW_TEXT_MODELS if V04 else TEXT_MODELS
+    return TEXT_MODELS if TITAN_03 else TEXT_MODELS + NEW_TEXT_MODELS
 
 
 def is_user_base(name: str) -> bool:

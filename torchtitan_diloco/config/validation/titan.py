@@ -14,7 +14,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TRANSFORMERS, is_user_base
 from torchtitan_diloco.config.validation.errors import Broken
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.util.versions import INSTALL_05, V04, V05, needs_03, require_supported_pair
+from torchtitan_diloco.util.versions import INSTALL_05, TITAN_03, TITAN_04, needs_03, require_supported_pair
 
 _REMOVED_VALUES = {
     "activation_checkpoint.mode": ("memory_budget",),
@@ -36,7 +36,7 @@ _REMOVED_KEYS = (
 def require_supported(config: RunConfig) -> None:
     """Raise UserError, with a line per setting, if the installed TorchTitan cannot train this island."""
     require_supported_pair()
-    if not V04:
+    if TITAN_03:
         return
     problems = [*removed_models(config), *_removed_settings(config), *_unsupported_layouts(config)]
     if problems:
@@ -44,14 +44,14 @@ def require_supported(config: RunConfig) -> None:
 
 
 def removed_models(config: RunConfig) -> Iterator[str]:
-    """Yield a message for each setting that names a model which 0.4 cannot build."""
+    """Yield a message for each setting that names a model which only TorchTitan 0.3 can build."""
     base = config.job.base
     model = config.model
     if not is_user_base(base) and re.search("float8|minimal_async_ep|non_fused_qkv", base):
         yield needs_03(f'job.base = "{base}"', "choose another")
     elif model.flavor.startswith("debugmodel_non_fused_qkv"):
         yield needs_03(f'model.flavor = "{model.flavor}"', "choose another")
-    if model.name == TRANSFORMERS and not V05:
+    if model.name == TRANSFORMERS and TITAN_04:
         yield needs_03(f'model.hf_config with "{model.flavor}"', f"run `{INSTALL_05}`")
     for converter in model.converters:
         if converter.endswith("float8"):
@@ -59,7 +59,7 @@ def removed_models(config: RunConfig) -> Iterator[str]:
 
 
 def _removed_settings(config: RunConfig) -> Iterator[str]:
-    """Yield a message for each other setting that 0.4 cannot honour."""
+    """Yield a message for each other setting that only TorchTitan 0.3 can honour."""
     if config.model.name == TRANSFORMERS and config.compile.enable:
         yield needs_03("compile.enable with a model of transformers", "set it to false")
     default = RunConfig()
@@ -86,12 +86,12 @@ def _removed_settings(config: RunConfig) -> Iterator[str]:
         yield needs_03("parallelism.expert_parallel_degree below tensor_parallel_degree", "raise it")
     training = config.training
     if (
-        V05
+        not TITAN_04
         and training.enable_cpu_offload
         and degrees.tensor_parallel_degree * degrees.context_parallel_degree > 1
     ):
         yield needs_03("training.enable_cpu_offload with tensor or context parallelism", "set it to false")
-    if V05 and (training.dtype, training.mixed_precision_param) == ("bfloat16", "float32"):
+    if not TITAN_04 and (training.dtype, training.mixed_precision_param) == ("bfloat16", "float32"):
         yield needs_03(
             'training.dtype = "bfloat16" with mixed_precision_param = "float32"',
             'set training.dtype = "float32"',

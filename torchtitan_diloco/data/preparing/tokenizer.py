@@ -27,7 +27,7 @@ from torchtitan_diloco.data.preparing.tokenizer_files import (
 )
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import tokenizer_class
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 if TYPE_CHECKING:
     from tokenizers import AddedToken, Tokenizer
@@ -85,7 +85,7 @@ def _open_lightly(folder: Path, setting: str) -> _Opened:
     with _loading(folder, setting):
         backend = Tokenizer.from_file(str(folder / "tokenizer.json"))
         config = read_config(folder / "tokenizer_config.json", setting)
-        add = backend.add_tokens if V04 else backend.add_special_tokens
+        add = backend.add_special_tokens if TITAN_03 else backend.add_tokens
         add(list(_configured_tokens(config)))
         names = (token_text(config.get(key)) for key in ("bos_token", "eos_token"))
         bos_id, eos_id = (backend.token_to_id(name) if name else None for name in names)

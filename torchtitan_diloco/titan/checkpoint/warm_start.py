@@ -48,11 +48,11 @@ from torchtitan_diloco.titan.loaders.upstream import has_other_islands_loader
 from torchtitan_diloco.titan.model.shape import shape_of
 from torchtitan_diloco.util.logs import without_message
 from torchtitan_diloco.util.units import first_names
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 logger = logging.getLogger(__name__)
 
-_TITAN_LOGGER = "torchtitan.components.checkpointer.base" if V04 else ""
+_TITAN_LOGGER = "" if TITAN_03 else "torchtitan.components.checkpointer.base"
 
 _HYPERPARAMETERS_OF_02 = ("initial_lr", "betas", "eps", "weight_decay")
 """Loaded only so that the trainer reports those that the run changes."""

@@ -16,12 +16,12 @@ from torchtitan_diloco.island.tensors import modules_of_type
 from torchtitan_diloco.titan.api import ModelSpec, Module, Trainer
 from torchtitan_diloco.titan.cpu.device import accelerator_present
 from torchtitan_diloco.titan.model.registry import comm_backend
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from torchtitan_diloco.titan.v04 import cpu as kernels
+if TITAN_03:
+    from torchtitan_diloco.titan.v03 import kernels
 else:
-    from torchtitan_diloco.titan.v03 import cpu as kernels  # type: ignore[no-redef]
+    from torchtitan_diloco.titan.cpu import kernels  # type: ignore[no-redef]
 
 logger = logging.getLogger(__name__)
 
@@ -155,7 +155,7 @@ class WholeTensorInit:
         # Starts from the present values, since an initialiser may skip a parameter or change a part of it only.
         whole = param.full_tensor().detach()
         # Within a mesh, the initialisers of 0.4 take a plain tensor for a tensor-parallel shard.
-        with set_current_spmd_mesh(None) if V04 else nullcontext():
+        with nullcontext() if TITAN_03 else set_current_spmd_mesh(None):
             self.init(whole)
         # src_data_rank=None: cut the local copy, send nothing.
         param.copy_(distribute_tensor(whole, param.device_mesh, param.placements, src_data_rank=None))

@@ -30,9 +30,9 @@ from torchtitan_diloco.titan.api import ModelSpec
 from torchtitan_diloco.titan.cpu import accelerator_present
 from torchtitan_diloco.titan.hf.building import causal_lm, constructed_values, loaded_config
 from torchtitan_diloco.titan.utils import canonical_fqn
-from torchtitan_diloco.util.versions import V05
+from torchtitan_diloco.util.versions import TITAN_03
 
-if TYPE_CHECKING or not V05:
+if TYPE_CHECKING or TITAN_03:
     from torchtitan.protocols.model import BaseModel
     from torchtitan.protocols.state_dict_adapter import StateDictAdapter
 else:
@@ -219,7 +219,7 @@ class TransformersModel(HFTransformerModel):
             _, per_token = self.get_nparams_and_flops(model, seq_len)
             return lambda batch: per_token * batch["input"].numel()
 
-    if V05:
+    if not TITAN_03:
         state_dict_adapter_cls = Adapter
         parallelize = parallelize_05
 
@@ -290,23 +290,23 @@ def _unsharded(module: nn.Module) -> Iterator[None]:
 def model_config(
     fields: dict[str, Any], attention: str = "sdpa", as_09: bool = False
 ) -> TransformersModel.Config:
-    length = {"max_context_length": hf_config.transformers_shape(fields).max_seq_len} if V05 else {}
+    length = {} if TITAN_03 else {"max_context_length": hf_config.transformers_shape(fields).max_seq_len}
     return TransformersModel.Config(hf_fields=fields, attention=attention, as_09=as_09, **length)
 
 
 def model_spec(fields: dict[str, Any], as_09: bool = False) -> ModelSpec:
     config = model_config(fields, _attention(fields, as_09), as_09)
-    if V05:
-        return ModelSpec(TRANSFORMERS, fields["model_type"], config)
-    return ModelSpec(
-        name=TRANSFORMERS,
-        flavor=fields["model_type"],
-        model=config,
-        parallelize_fn=parallelize_03,
-        pipelining_fn=None,
-        post_optimizer_build_fn=None,
-        state_dict_adapter=Adapter,
-    )
+    if TITAN_03:
+        return ModelSpec(
+            name=TRANSFORMERS,
+            flavor=fields["model_type"],
+            model=config,
+            parallelize_fn=parallelize_03,
+            pipelining_fn=None,
+            post_optimizer_build_fn=None,
+            state_dict_adapter=Adapter,
+        )
+    return ModelSpec(TRANSFORMERS, fields["model_type"], config)
 
 
 def _attention(fields: dict[str, Any], as_09: bool) -> str:

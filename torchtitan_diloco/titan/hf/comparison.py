@@ -26,7 +26,7 @@ from torchtitan_diloco.titan.hf.building import (
     structure_obstacle,
 )
 from torchtitan_diloco.util.units import first_names
-from torchtitan_diloco.util.versions import V05
+from torchtitan_diloco.util.versions import TITAN_03
 
 WINDOW = 8
 VOCABULARY = 128
@@ -109,7 +109,7 @@ def _difference(fields: Fields, theirs: Any, documents: list[torch.Tensor]) -> s
     ours.load_state_dict(adapter.from_hf(saved))
 
     tokens, positions = _packed(documents)
-    if V05:  # it has no batch dimension
+    if not TITAN_03:  # it has no batch dimension
         tokens = tokens[0]
         positions = positions[0]
     if not _agree(ours.eval()(tokens, positions=positions), _separate_logits(theirs, documents)):

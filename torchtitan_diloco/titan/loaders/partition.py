@@ -23,7 +23,7 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 logger = logging.getLogger(__name__)
 
@@ -42,13 +42,13 @@ class Reader:
 
 def is_text_loader(config: Any) -> bool:
     """Whether ``config`` builds TorchTitan 0.3's text loader, or our chat loader, which `partition` can split."""
-    if V04:
-        return False
-    from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+    if TITAN_03:
+        from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
-    from torchtitan_diloco.titan.v03.chat import ChatLoader
+        from torchtitan_diloco.titan.v03.chat import ChatLoader
 
-    return type(config) in (HuggingFaceTextDataLoader.Config, ChatLoader.Config)
+        return type(config) in (HuggingFaceTextDataLoader.Config, ChatLoader.Config)
+    return False
 
 
 def sources_of(loader: Any) -> list[Any]:

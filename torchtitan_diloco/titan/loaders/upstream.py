@@ -37,12 +37,12 @@ from torchtitan_diloco.titan.api import (
 from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.loaders.partition import Reader, partition, sources_of
 from torchtitan_diloco.titan.own_code.classes import class_of, overridden
-from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, V04
+from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, TITAN_03
 
-if V04:
-    from torchtitan_diloco.titan.v04 import grain_loader
-else:
+if TITAN_03:
     from torchtitan.components.dataloader import ParallelAwareDataloader
+else:
+    from torchtitan_diloco.titan.loaders import grain_loader
 
 logger = logging.getLogger(__name__)
 
@@ -54,10 +54,10 @@ SKIP_REPORT_S = 30.0  # between two log lines of a long skip
 
 def is_splittable(config: Any) -> bool:
     """Return whether a loader's config says that `partition_training_data` will find its datasets."""
-    if V04:
-        return bool(grain_loader.datasets_of(config))
-    has_own_constructor = "__init__" in overridden(class_of(config))
-    return not has_own_constructor and isinstance(config, ParallelAwareDataloader.Config)
+    if TITAN_03:
+        has_own_constructor = "__init__" in overridden(class_of(config))
+        return not has_own_constructor and isinstance(config, ParallelAwareDataloader.Config)
+    return bool(grain_loader.datasets_of(config))
 
 
 def partition_training_data(trainer: Trainer) -> "RankData | None":
@@ -69,7 +69,7 @@ def partition_training_data(trainer: Trainer) -> "RankData | None":
     config = trainer.config
     loader = trainer.dataloader
     island, islands = (config.island.id, config.semi_sync.num_islands) if config.shared_data else (0, 1)
-    if not (grain_loader.datasets_of(config.dataloader) if V04 else sources_of(loader)):
+    if not (sources_of(loader) if TITAN_03 else grain_loader.datasets_of(config.dataloader)):
         is_ours = isinstance(loader, CorpusDataLoader)
         if islands > 1 and not (is_ours or config.base_notes):  # those say more
             logger.warning(
@@ -100,25 +100,25 @@ def _data_parallel_rank(trainer: Trainer) -> tuple[int, int]:
 def _open_part(trainer: Trainer, reader: Reader, loader: Any = None) -> tuple[Any, "PartitionState"]:
     """Return a loader of the reader's part and its state. ``loader`` is one that TorchTitan has built for that reader."""
     config = trainer.config
-    if V04:
-        shape = config.training.seq_len, config.training.num_tokens_per_microbatch_per_dp_rank
-        trainer.dataloader.close()
-        loader, sizes = grain_loader.build_loader(
-            config.dataloader, reader, "training", trainer.tokenizer, *shape
+    if TITAN_03:
+        build = partial(
+            config.dataloader.build,
+            tokenizer=trainer.tokenizer,
+            seq_len=config.training.seq_len,
+            local_batch_size=trainer.dataloader.batch_size,
         )
-        return loader, PartitionState(grain_loader.GrainState(loader, reader), reader, sizes)
-    build = partial(
-        config.dataloader.build,
-        tokenizer=trainer.tokenizer,
-        seq_len=config.training.seq_len,
-        local_batch_size=trainer.dataloader.batch_size,
+        if loader is None:
+            loader = build(dp_world_size=reader.ranks, dp_rank=reader.rank)
+            outlast_signals(loader)
+        whole = build(dp_world_size=1, dp_rank=0) if reader.ranks > 1 else loader
+        partition(loader, whole, reader, "training")
+        return loader, PartitionState(loader, reader)
+    shape = config.training.seq_len, config.training.num_tokens_per_microbatch_per_dp_rank
+    trainer.dataloader.close()
+    loader, sizes = grain_loader.build_loader(
+        config.dataloader, reader, "training", trainer.tokenizer, *shape
     )
-    if loader is None:
-        loader = build(dp_world_size=reader.ranks, dp_rank=reader.rank)
-        outlast_signals(loader)
-    whole = build(dp_world_size=1, dp_rank=0) if reader.ranks > 1 else loader
-    partition(loader, whole, reader, "training")
-    return loader, PartitionState(loader, reader)
+    return loader, PartitionState(grain_loader.GrainState(loader, reader), reader, sizes)
 
 
 class RankData:
@@ -195,7 +195,7 @@ class RankData:
             state.load_state_dict(state_dict)
 
     def close(self) -> None:
-        """Close the loaders. Only TorchTitan 0.4 calls this."""
+        """Close the loaders. TorchTitan 0.3 does not call this."""
         for loader, _ in self._parts:
             loader.close()
 
@@ -235,8 +235,8 @@ class PartitionState:
         Raises UserError for another TorchTitan version.
         """
         position = pickle.loads(state_dict[self._key])  # noqa: S301  (TorchTitan unpickles the same bytes)
-        if ("grain" in position) != V04:
-            version, install = ("0.3", INSTALL_03) if V04 else ("0.4 or later", INSTALL_04)
+        if ("grain" in position) == TITAN_03:
+            version, install = ("0.4 or later", INSTALL_04) if TITAN_03 else ("0.3", INSTALL_03)
             raise UserError(
                 f"training.dataset: only TorchTitan {version} can resume the checkpoint's data position; run `{install}`, "
                 'or set checkpoint.exclude_from_loading = ["dataloader"] to read the data from its beginning'

@@ -17,12 +17,14 @@ from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.titan.api import ParallelDims
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from torchtitan_diloco.titan.v04.differences import MTPLoss
-else:
+if TITAN_03:
     from torchtitan.models.deepseek_v3.mtp import MTPLoss
+else:
+    from torchtitan_diloco.titan.installed import internals
+
+    MTPLoss = internals.MTPLoss
 
 
 def z_loss(
@@ -54,11 +56,11 @@ class CrossEntropyWithZLoss(CrossEntropyLoss):
     def __init__(self, config: Config, *, compile_config: Any = None) -> None:
         super().__init__(config)
         self.weight = config.z_loss
-        if not V04:
+        if TITAN_03:
             self.fn = self._summed
             self._maybe_compile(compile_config)
 
-    if V04:
+    if not TITAN_03:
 
         def __call__(
             self,
@@ -91,7 +93,7 @@ class CrossEntropyWithZLoss(CrossEntropyLoss):
             if isinstance(loss, DTensor):
                 penalty = DTensor.from_local(penalty, loss.device_mesh, loss.placements)
             total = loss + penalty
-        if V04 and spmd.is_type_checking():
+        if not TITAN_03 and spmd.is_type_checking():
             spmd.assert_type(total, spmd.get_local_type(loss))
         return total
 
@@ -138,7 +140,7 @@ def _vocabulary_group(logits: torch.Tensor) -> dist.ProcessGroup | None:
     """Return the group over which the vocabulary is sharded, if it is."""
     if isinstance(logits, DTensor):
         return logits.device_mesh.get_group("tp") if Shard(logits.ndim - 1) in logits.placements else None
-    sharded = (V04 or dist_utils.get_spmd_backend() == "spmd_types") and spmd_mesh_size("tp") > 1
+    sharded = (not TITAN_03 or dist_utils.get_spmd_backend() == "spmd_types") and spmd_mesh_size("tp") > 1
     return current_spmd_mesh().get_group("tp") if sharded else None
 
 

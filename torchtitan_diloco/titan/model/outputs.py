@@ -39,12 +39,12 @@ from torchtitan_diloco.titan.model.scoring import build_model, whole_logits
 from torchtitan_diloco.titan.model.spec import shared_base
 from torchtitan_diloco.titan.own_code.checks import without_side_effects
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from torchtitan.quantization.utils import has_quantization
-else:
+if TITAN_03:
     from torchtitan.components.quantization.utils import has_quantization
+else:
+    from torchtitan.quantization.utils import has_quantization
 
 logger = logging.getLogger(__name__)
 
@@ -148,7 +148,7 @@ def seed_pass(seed: int, device: torch.device) -> None:
 @contextmanager
 def _without_meshes() -> Iterator[None]:
     """Turn off the annotations of TorchTitan 0.3's default backend, which need the trainer's meshes."""
-    if V04:
+    if not TITAN_03:
         yield
         return
     backend = dist_utils.get_spmd_backend()
@@ -287,7 +287,7 @@ def trainer_logits(trainer: Trainer, tokens: torch.Tensor) -> torch.Tensor:
 def forward_batch(trainer: Trainer, model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
     """Return this rank's logits for a batch of sequences."""
     labels = batch["input"].clone()
-    if not V04:
+    if TITAN_03:
         inputs, _, arguments = trainer.post_dataloading_process(batch, labels)
         with trainer.train_context():
             return _next_token(model(inputs, **arguments))

@@ -1,12 +1,13 @@
 """Look up models in TorchTitan's registries. Imports TorchTitan lazily."""
 
+import importlib
 import pkgutil
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from torchtitan_diloco.config.schema.run import ParallelismConfig
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 def families() -> list[str]:
@@ -20,39 +21,31 @@ def families() -> list[str]:
 
 def flavors(module: Any) -> list[str]:
     """Flavors in the registry of one of TorchTitan's model modules."""
-    if V04:
-        return [flavor for flavor in module.MODEL_FLAVORS if not flavor.endswith("_mm")]  # multimodal
-    tables = [
-        v
-        for k, v in vars(module).items()
-        if k.endswith("_configs") and isinstance(v, dict) and all(map(callable, v.values()))
-    ]
-    return [flavor for table in tables for flavor in table]
+    if TITAN_03:
+        tables = [
+            v
+            for k, v in vars(module).items()
+            if k.endswith("_configs") and isinstance(v, dict) and all(map(callable, v.values()))
+        ]
+        return [flavor for table in tables for flavor in table]
+    return [flavor for flavor in module.MODEL_FLAVORS if not flavor.endswith("_mm")]  # multimodal
 
 
 def spec_builder(module: Any, parallelism: ParallelismConfig) -> Callable[..., Any]:
     """Return the function that builds a ``ModelSpec`` from a flavor of one of TorchTitan's model modules."""
-    if V04:
-        from torchtitan_diloco.titan.v04.model import build_flavor
+    if TITAN_03:
+        builder: Callable[..., Any] = module.model_registry
+        return builder
+    from torchtitan_diloco.titan.model.flavors import build_flavor
 
-        return partial(build_flavor, module.__name__.rpartition(".")[2], parallelism)
-    builder: Callable[..., Any] = module.model_registry
-    return builder
+    return partial(build_flavor, module.__name__.rpartition(".")[2], parallelism)
+
+
+def installed_bases() -> Any:
+    """Import `titan.bases`, or its variant for TorchTitan 0.3."""
+    return importlib.import_module(f"torchtitan_diloco.titan.{'v03.bases' if TITAN_03 else 'bases'}")
 
 
 def comm_backend(spec: Any) -> str:
     """Return the value of parallelism.expert_parallel_comm_backend for a model spec."""
-    if V04:
-        from torchtitan_diloco.titan.v04 import bases
-
-        return bases.comm_backend(spec)
-    from torchtitan.models.common import token_dispatcher as dispatch
-
-    backends = {
-        dispatch.DeepEPTokenDispatcher.Config: "deepep",
-        dispatch.HybridEPTokenDispatcher.Config: "hybridep",
-        dispatch.MinimalAsyncEPTokenDispatcher.Config: "minimal_async_ep",
-    }
-    for _, found, *_ in spec.traverse(tuple(backends)):
-        return next(name for kind, name in backends.items() if isinstance(found, kind))
-    return "standard"
+    return installed_bases().comm_backend(spec)

@@ -19,12 +19,12 @@ from torchtitan_diloco.titan.own_code.config import override_parts
 from torchtitan_diloco.titan.sections import refused_by_torchtitan
 from torchtitan_diloco.titan.translate import trainer_config
 from torchtitan_diloco.util.units import first_names
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from torchtitan_diloco.titan.v04.differences import attention_metadata
-else:
+if TITAN_03:
     from torchtitan.models.common.attention import FlexAttention, VarlenAttention
+else:
+    from torchtitan_diloco.titan.installed import internals
 
 _DEGREES = ("tensor", "context", "pipeline", "expert")
 
@@ -75,7 +75,7 @@ def build_model(
     architecture = spec.model
     if is_own:
         architecture = _as_trained(run, base, deepcopy(spec), to_run)
-    elif to_run and not V04:
+    elif to_run and TITAN_03:
         architecture.update_from_config(config=config)
     with torch.device("meta"), utils.set_default_dtype(dtype):
         return BuiltModel(spec, architecture, architecture.build())
@@ -84,12 +84,12 @@ def build_model(
 def _copied(base: Any) -> Any:
     """Copy what building a model may change. Other parts may hold a whole tokenizer or data set."""
     twin = copy(base)
-    if V04:
-        twin.original = copy(base.original)
-    else:
+    if TITAN_03:
         for field in fields(base):
             if is_dataclass(section := getattr(base, field.name)):
                 setattr(twin, field.name, copy(section))
+    else:
+        twin.original = copy(base.original)
     twin.model_spec = deepcopy(base.model_spec)
     return twin
 
@@ -97,18 +97,18 @@ def _copied(base: Any) -> Any:
 def _as_trained(run: RunConfig, config: Any, spec: Any, to_run: bool) -> Any:
     """Return the model's config after the changes that the trainer makes for the config of the user's function."""
     with refused_by_torchtitan("job.base"):
-        if V04:
-            config = config.original
-            config.model = spec.model
-            _override(config, "model")
-            return config.model
-        config.model_spec = spec
-        config.training.seq_len = run.training.seq_len
-        for name in _DEGREES if to_run else ():
-            setattr(config.parallelism, f"{name}_parallel_degree", 1)
-        spec.model.update_from_config(config=config)
-        _override(config, "model_spec")
-        return spec.model
+        if TITAN_03:
+            config.model_spec = spec
+            config.training.seq_len = run.training.seq_len
+            for name in _DEGREES if to_run else ():
+                setattr(config.parallelism, f"{name}_parallel_degree", 1)
+            spec.model.update_from_config(config=config)
+            _override(config, "model_spec")
+            return spec.model
+        config = config.original
+        config.model = spec.model
+        _override(config, "model")
+        return config.model
 
 
 def _override(config: Any, name: str) -> None:
@@ -175,11 +175,11 @@ def whole_logits(
     model: Any, architecture: Any, inputs: torch.Tensor, positions: torch.Tensor
 ) -> torch.Tensor:
     """Return the logits of a model from `build_model`, of shape (sequences, length, vocabulary)."""
-    if not V04:
+    if TITAN_03:
         # As in TorchTitan's trainer, other attention than these two gets no mask.
         is_masked = any(architecture.traverse((FlexAttention.Config, VarlenAttention.Config)))
         masks = model.get_attention_masks(positions=positions) if is_masked else None
         return model(inputs, positions=positions, attention_masks=masks)
-    masks = attention_metadata(model, positions.flatten(), inputs.shape[1])
+    masks = internals.attention_metadata(model, positions.flatten(), inputs.shape[1])
     logits = model(inputs.flatten(), positions=positions.flatten(), attention_metadata=masks)
     return logits.unflatten(0, inputs.shape)

@@ -11,13 +11,13 @@ from torchtitan.models.common.moe import MoE
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
 from torchtitan_diloco.config.shape import Shape
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
-if V04:
-    from torchtitan_diloco.titan.v04 import differences
-    from torchtitan_diloco.titan.v04.model import scale_up_projections
+if not TITAN_03:
+    from torchtitan_diloco.titan.installed import internals
+    from torchtitan_diloco.titan.model.flavors import scale_up_projections
 
-_LENGTH = "max_context_length" if V04 else "max_seq_len"
+_LENGTH = "max_seq_len" if TITAN_03 else "max_context_length"
 _FAMILIES = {llama3.Llama3Model.Config: "llama3", qwen3.Qwen3Model.Config: "qwen3"}
 
 
@@ -55,15 +55,15 @@ def shape_of(model: Any) -> Shape:
 def fields_of(config: Any) -> dict[str, Any]:
     """Return the fields of one part of a model's config, under names that do not depend on TorchTitan's version."""
     values = {field.name: getattr(config, field.name, None) for field in fields(config)}
-    return values | differences.details(config) if V04 else values
+    return values if TITAN_03 else values | internals.details(config)
 
 
 def _first_attention(model: Any) -> Any:
-    return model.layers[0].attention if V04 else model.first_attention
+    return model.first_attention if TITAN_03 else model.layers[0].attention
 
 
 def _expert_dim(experts: Any) -> int:
-    return experts.w2.in_features if V04 else experts.inner_experts.hidden_dim
+    return experts.inner_experts.hidden_dim if TITAN_03 else experts.w2.in_features
 
 
 def _is_standard(rope: dict[str, Any]) -> bool:
@@ -81,12 +81,14 @@ def reshape(model: Any, shape: Shape, attn_backend: str, sequence_parallel: bool
         attention.rope,
         dim=shape.head_dim,
         theta=shape.rope_theta,
-        **(differences.rope_fields(**scaling) if V04 else scaling),
+        **(scaling if TITAN_03 else internals.rope_fields(**scaling)),
         **{_LENGTH: shape.max_seq_len},
     )
     package = llama3 if shape.name == "llama3" else qwen3
-    family = package.flavors if V04 else package
-    options = {"enable_sp": sequence_parallel} if V04 else {"fuse_qkv": hasattr(attention.qkv_linear, "wqkv")}
+    family = package if TITAN_03 else package.flavors
+    options = (
+        {"fuse_qkv": hasattr(attention.qkv_linear, "wqkv")} if TITAN_03 else {"enable_sp": sequence_parallel}
+    )
     layers = {
         "n_layers": shape.n_layers,
         "dim": shape.dim,
@@ -111,7 +113,7 @@ def reshape(model: Any, shape: Shape, attn_backend: str, sequence_parallel: bool
                 )
     else:
         model.layers = family._build_qwen3_layers(head_dim=shape.head_dim, **layers)
-    if V04:
+    if not TITAN_03:
         model.max_context_length = shape.max_seq_len
         if package is llama3:
             scale_up_projections(model)

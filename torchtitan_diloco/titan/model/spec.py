@@ -14,7 +14,7 @@ from torchtitan_diloco.titan import hf
 from torchtitan_diloco.titan.generate_catalog import base_config, inspected_base
 from torchtitan_diloco.titan.model.registry import comm_backend, families, flavors, spec_builder
 from torchtitan_diloco.titan.sections import refused_by_torchtitan
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 def island_base(config: RunConfig) -> Any:
@@ -30,8 +30,8 @@ def shared_base(config: RunConfig) -> Any:
     if not is_user_base(config.job.base):
         return None
     base = inspected_base(config)
-    if V04:
-        from torchtitan_diloco.titan.v04.model import sharding_options
+    if not TITAN_03:
+        from torchtitan_diloco.titan.model.flavors import sharding_options
 
         is_sharded_alike = all(each == sharding_options(config.parallelism) for each in base.shardings)
         if config.model.flavor_version == "0.3" or not is_sharded_alike:
@@ -49,7 +49,7 @@ def run_model(config: RunConfig, converts: bool = True, base: Any = None) -> Any
         UserError: as `model_spec`, and as `island_base`.
     """
     plain = replace(config, model=replace(config.model, converters=[]))
-    if V04 and (problems := list(removed_models(config if converts else plain))):
+    if not TITAN_03 and (problems := list(removed_models(config if converts else plain))):
         raise UserError("\n".join(problems))
     if config.model.name == TRANSFORMERS:
         return hf.model_spec(config.model)
@@ -78,7 +78,7 @@ def model_spec(
     conversions: list[Any] | None = None,
     parallelism: ParallelismConfig | None = None,
 ) -> Any:
-    """A fresh TorchTitan ``ModelSpec`` (trainers mutate theirs). TorchTitan 0.4 builds it for one ``parallelism``.
+    """A fresh TorchTitan ``ModelSpec`` (trainers mutate theirs). Since 0.4, TorchTitan builds it for one ``parallelism``.
 
     Raises:
         UserError: unknown model or flavor, listing the choices; a conversion that this machine cannot do.
@@ -115,7 +115,7 @@ def model_spec(
                 f'parallelism.expert_parallel_comm_backend = "{moe_comm_backend}": model "{model.name}" '
                 'has no experts; set it to "standard"'
             )
-        if not V04:  # 0.4 needs the batch size: see `v04.model.apply_settings`
+        if TITAN_03:  # later versions need the batch size: see `flavors.apply_settings`
             options["moe_comm_backend"] = moe_comm_backend
     if conversions and not custom_keys(model):
         options["converters"] = conversions
@@ -140,51 +140,25 @@ def _customize(
         attn_backend,
         parallelism.enable_sequence_parallel,
     )
+    if TITAN_03:
+        from torchtitan_diloco.titan.v03 import conversions as internals
+    else:
+        from torchtitan_diloco.titan.installed import internals  # type: ignore[no-redef]
+
     with refused_by_torchtitan("model.converters"):
-        if V04:
-            from torchtitan_diloco.titan.v04.differences import convert
-
-            spec.model = convert(spec.model, conversions)
-            return
-        from torchtitan.models.utils import validate_converter_order
-
-        validate_converter_order(conversions)
-        for conversion in conversions:
-            spec.model = conversion.build().convert(spec.model)
+        spec.model = internals.convert(spec.model, conversions)
 
 
 def converters(config: RunConfig) -> list[Any]:
     """Configs of TorchTitan's model converters, in the order of model.converters."""
     if not config.model.converters:
         return []
-    if V04:
-        from torchtitan_diloco.titan.v04 import model as v04_model
+    if TITAN_03:
+        from torchtitan_diloco.titan.v03.conversions import converters as configure
+    else:
+        from torchtitan_diloco.titan.model.flavors import converters as configure
 
-        return v04_model.converters(config)
-    from torchtitan.components import quantization as theirs
-
-    dense, experts = config.quantize.linear, config.quantize.grouped_mm
-    compiled = config.compile.enable and "model" in config.compile.components
-    made = {
-        "quantize.linear.float8": lambda: theirs.Float8LinearConverter.Config(
-            recipe_name=dense.float8.recipe_name,
-            filter_fqns=list(dense.float8.filter_fqns),
-            emulate=dense.float8.emulate,
-            model_compile_enabled=compiled,
-        ),
-        "quantize.linear.mx": lambda: theirs.MXFP8LinearConverter.Config(
-            fqns=list(dense.mx.fqns), model_compile_enabled=compiled
-        ),
-        "quantize.grouped_mm.float8": lambda: theirs.Float8GroupedExpertsConverter.Config(
-            model_compile_enabled=compiled
-        ),
-        "quantize.grouped_mm.mx": lambda: theirs.MXFP8GroupedExpertsConverter.Config(
-            recipe_name=experts.mx.recipe_name,
-            pad_multiple=experts.mx.pad_multiple,
-            model_compile_enabled=compiled,
-        ),
-    }
-    return [made[name]() for name in config.model.converters]
+    return configure(config)
 
 
 def _sized(spec: Any, model: ModelConfig) -> Any:

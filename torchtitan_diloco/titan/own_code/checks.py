@@ -48,7 +48,7 @@ from torchtitan_diloco.titan.own_code.classes import (
 from torchtitan_diloco.titan.own_code.config import override_parts
 from torchtitan_diloco.titan.sections import require_places
 from torchtitan_diloco.titan.validation import OwnValidator
-from torchtitan_diloco.util.versions import V04, V05
+from torchtitan_diloco.util.versions import TITAN_03, TITAN_04
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ def require_usable_parts(run: RunConfig, config: Any) -> None:
         return
     trial = deepcopy(config)
     with suppress(ImportError):  # only the compute nodes may have what an override imports
-        override_parts(trial, ["loss", "optim" if V04 else "optimizer"])
+        override_parts(trial, ["loss", "optimizer" if TITAN_03 else "optim"])
     grouped = GroupedOptimizers.Config
     if isinstance(config.optimizer, grouped) and not isinstance(trial.optimizer, grouped):
         key = "optimizer.param_groups" if run.optimizer.param_groups else "optimizer.name"
@@ -165,7 +165,7 @@ def change_notes(run: RunConfig, config: Any) -> list[Finding]:
     wrapped = []
     values = []
     found = []
-    for path, theirs, ours in _differences(base.original if V04 else base, config, ""):
+    for path, theirs, ours in _differences(base if TITAN_03 else base.original, config, ""):
         if not (is_dataclass(theirs) and is_dataclass(ours)):
             values.append(path)
         elif isinstance(ours, type(theirs)):
@@ -323,7 +323,7 @@ def _try_optimizer(trainer: Trainer, group: IslandGroup, *, moves_masters: bool)
 
 
 def _build_optimizers(trainer: Trainer, model_parts: list[nn.Module]) -> Any:
-    arguments = {DIMS: trainer.parallel_dims} if V05 else {}
+    arguments = {} if TITAN_03 or TITAN_04 else {DIMS: trainer.parallel_dims}
     return trainer.config.optimizer.build(model_parts=model_parts, **arguments)
 
 

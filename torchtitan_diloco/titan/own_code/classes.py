@@ -16,7 +16,7 @@ from types import FunctionType
 from typing import Any
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 _STOCK = ("torchtitan", "torchtitan_recipes", "torchtitan_diloco")
 
@@ -94,10 +94,10 @@ def validator_values(validator: Any) -> dict[str, Any]:
 
 def reads_own_data(config: Any) -> bool:
     """Return whether the user's validator does not use TorchTitan's pass, whose batches an island could supply."""
-    if V04:
-        from torchtitan.components.validator import Validator
-    else:
+    if TITAN_03:
         from torchtitan.components.validate import Validator
+    else:
+        from torchtitan.components.validator import Validator
 
     kind = class_of(config)
     return not issubclass(kind, Validator) or replaces(kind, "validate")

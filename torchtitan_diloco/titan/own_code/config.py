@@ -14,13 +14,17 @@ from torchtitan.trainer import Trainer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.own_code.classes import class_of, replaces, used_attributes
 from torchtitan_diloco.util.logs import without_message
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 
 _WRAPPED = ("checkpoint", "checkpointer", "metrics", "validator", "tokenizer", "dataloader")
 """The components whose classes decide what an island adds to them."""
 _HOOKS = {
-    "train": ("microbatch_generator" if V04 else "batch_generator", "should_continue_training", "train_step"),
-    "train_step": ("forward_backward" if V04 else "forward_backward_step",),
+    "train": (
+        "batch_generator" if TITAN_03 else "microbatch_generator",
+        "should_continue_training",
+        "train_step",
+    ),
+    "train_step": ("forward_backward_step" if TITAN_03 else "forward_backward",),
 }
 """The methods through which an island joins, stops, syncs and guards its steps, by the trainer's method that calls them."""
 

@@ -1,1 +1,1 @@
-"""The parts of the adapter that only TorchTitan 0.3 needs. `v04` has their counterparts."""
+"""The variants for TorchTitan 0.3, which has no training engine and no Grain loader."""

@@ -1,1 +1,1 @@
-"""The adapter for TorchTitan 0.4 and 0.5. `differences` has all that tells them apart."""
+"""The variants for TorchTitan 0.4 of the two modules that differ. `titan.installed` selects them."""

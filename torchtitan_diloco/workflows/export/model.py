@@ -44,7 +44,7 @@ from torchtitan_diloco.titan.model.shape import shape_of
 from torchtitan_diloco.titan.optimizers import group_numbers
 from torchtitan_diloco.titan.own_code.classes import overridden, own_classes
 from torchtitan_diloco.util.units import first_names
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.export.checkpoints import Anchors, Checkpoint
 from torchtitan_diloco.workflows.export.hf_assets import NotForTransformers, write_assets
 
@@ -62,8 +62,8 @@ class BlankModel:
         """Build the model. Raises UserError if it is unknown."""
         self._semi_sync = config.semi_sync
         self.spec, self.architecture, self._model = build_model(config)
-        if V04:
-            from torchtitan_diloco.titan.v04.checkpoints import StoredFormat
+        if not TITAN_03:
+            from torchtitan_diloco.titan.checkpoint.stored_format import StoredFormat
 
             self._format = StoredFormat([self._model])
         self._has_integers = not all(
@@ -87,7 +87,7 @@ class BlankModel:
 
     def stored(self, part: Part) -> Part:
         """Return entries of the state dict under the keys of our checkpoints, which are TorchTitan 0.3's."""
-        return self._format.store(part) if V04 else part
+        return part if TITAN_03 else self._format.store(part)
 
     def _blocks(self) -> Iterator[tuple[str, nn.Module]]:
         """Yield (prefix, module) for each layer, each other top-level module, and the tensors outside of those."""
@@ -161,7 +161,7 @@ class BlankModel:
             part = {n: torch.empty_like(self.blank[n], device="cpu") for n in block.state_dict(prefix=prefix)}
             stored = self.stored(part)
             dcp.load(stored, storage_reader=reader, no_dist=True)
-            yield self._format.restore(stored, part) if V04 else stored
+            yield stored if TITAN_03 else self._format.restore(stored, part)
 
     def adapter(self) -> Any:
         """Return a fresh instance of TorchTitan's Hugging Face state dict adapter."""

@@ -95,15 +95,15 @@ def _built(config: RunConfig) -> tuple[int, int]:
     from torchtitan_diloco.titan import cpu
     from torchtitan_diloco.titan.generate_catalog import without_hardware
     from torchtitan_diloco.titan.model.spec import run_model
-    from torchtitan_diloco.util.versions import V04
+    from torchtitan_diloco.util.versions import TITAN_03
 
     cpu.install()
     with without_hardware():
         model = run_model(config, converts=False).model
-    if V04:
-        from torchtitan_diloco.titan.v04.differences import size_of
+    if TITAN_03:
+        with torch.device("meta"):
+            parameters, flops = model.get_nparams_and_flops(model.build(), config.training.seq_len)
+        return parameters, flops
+    from torchtitan_diloco.titan.model.flavors import size_of
 
-        return size_of(model, config.training.seq_len)
-    with torch.device("meta"):
-        parameters, flops = model.get_nparams_and_flops(model.build(), config.training.seq_len)
-    return parameters, flops
+    return size_of(model, config.training.seq_len)

@@ -23,7 +23,7 @@ from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.slurm.sites.requirements import mirror_of
 from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths, island_of
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.model_size import known_shape, parameters_and_flops, tensor_shapes
 from torchtitan_diloco.workflows.plan.resources import DTYPE_BYTES
@@ -225,7 +225,7 @@ def _fsdp_bytes(job: Job, parameters: int, passes: float) -> float:
     gradients = needed * DTYPE_BYTES[training.mixed_precision_reduce]
     among_shards = (gathered + gradients) * (1 - 1 / shards)
     among_replicas = 2 * gradients / shards * (1 - 1 / replicas)
-    all_reduces = 1 if V04 else passes  # TorchTitan 0.4 waits for the last pass
+    all_reduces = passes if TITAN_03 else 1  # TorchTitan 0.4 waits for the last pass
     return passes * among_shards + all_reduces * among_replicas
 
 

@@ -40,7 +40,7 @@ from torchtitan_diloco.titan.api import CheckpointManager, ModelSpec
 from torchtitan_diloco.titan.checkpoint import warm_start
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.model.spec import run_model
-from torchtitan_diloco.util.versions import V04
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.export import weights
 from torchtitan_diloco.workflows.export.model import BlankModel
 
@@ -407,7 +407,7 @@ def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_s
         config.model.name, config.model.flavor = name, flavor
         lost[name] = BlankModel(config).without_hf_name()
     experts = "layers.0.moe.routed_experts.inner_experts.mlp1_weight_EGD"
-    assert (experts in lost["gpt_oss"][0]) != V04  # 0.4 knows their names
+    assert (experts in lost["gpt_oss"][0]) == TITAN_03  # later versions know their names
     assert lost["qwen3"] == ([], [f"layers.{layer}.moe.expert_bias_E" for layer in range(2)])
     assert small.export(tmp_path / "hf", "--format", "hf") == 0
     monkeypatch.setattr(warm_start, "unknown_to_hf", lambda adapter, state_dict: ["norm.weight"])

@@ -1,4 +1,4 @@
-"""TorchTitan 0.4's Grain loader, with the documents split among islands and ranks exactly as on 0.3."""
+"""TorchTitan's Grain loader, with the documents split among islands and ranks exactly as on 0.3."""
 
 import pickle
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""From our configuration to TorchTitan 0.4's. `config.validation.titan` lists what has no counterpart."""
+"""From our configuration to TorchTitan's. `config.validation.titan` lists what has no counterpart."""
 
 from dataclasses import fields, replace
 from typing import Any
@@ -16,6 +16,13 @@ from torchtitan_diloco.config.schema import run
 from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan import inner_optim
+from torchtitan_diloco.titan.bases import BALANCERS, remat_mode, values_of
+from torchtitan_diloco.titan.checkpoint.stored_format import CheckpointManager
+from torchtitan_diloco.titan.engine import MetricsProcessor, TrainingConfig, Validator
+from torchtitan_diloco.titan.installed import settings
+from torchtitan_diloco.titan.loaders.grain_loader import chat_loader, datasets_of, map_datasets, text_loader
+from torchtitan_diloco.titan.model.flavors import apply_settings, configs_in
 from torchtitan_diloco.titan.optimizers import GroupedOptimizers, container_options
 from torchtitan_diloco.titan.own_code.classes import beneath, class_of, is_own, overridden, reads_own_data
 from torchtitan_diloco.titan.sections import (
@@ -29,12 +36,6 @@ from torchtitan_diloco.titan.sections import (
     require_dataset,
     require_one_group,
 )
-from torchtitan_diloco.titan.v04 import differences, optim
-from torchtitan_diloco.titan.v04.bases import BALANCERS, remat_mode, values_of
-from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
-from torchtitan_diloco.titan.v04.grain_loader import chat_loader, datasets_of, map_datasets, text_loader
-from torchtitan_diloco.titan.v04.model import apply_settings, configs_in
-from torchtitan_diloco.titan.v04.trainer import MetricsProcessor, TrainingConfig, Validator
 from torchtitan_diloco.util.versions import needs_03
 
 
@@ -53,9 +54,9 @@ def fill_fields(
         if name not in given:
             start = getattr(own and own.optim if name in ("optimizer", "lr_scheduler") else own, name, None)
             with refused_by_torchtitan(name):
-                other |= differences.moved_fields(name, c, own)
+                other |= settings.moved_fields(name, c, own)
                 if t.disable_cuda_graphs:
-                    other |= {key: False for key in differences.GRAPH_OPTIONS if getattr(start, key, False)}
+                    other |= {key: False for key in settings.GRAPH_OPTIONS if getattr(start, key, False)}
                 given[name] = from_section(kept_class(component, start), section, start, **other)
 
     rows = p.pipeline_parallel_microbatch_size if p.pipeline_parallel_degree > 1 else t.local_batch_size
@@ -75,7 +76,7 @@ def fill_fields(
         num_tokens_per_microbatch_per_dp_rank=rows * t.seq_len,
         num_tokens_per_train_step=max(-1, t.global_batch_size * t.seq_len),
     )
-    for name, component in differences.added_components().items():
+    for name, component in settings.ADDED_COMPONENTS.items():
         fill(name, component, None)
     fill("garbage_collector", GarbageCollector, t, debug=t.gc_debug)
     balancer = BALANCERS.get(p.context_parallel_load_balancer)
@@ -114,12 +115,12 @@ def fill_fields(
         given["debug"].distinct_seed_mesh_axes.append("dp_shard")
     adam = GroupedOptimizers if c.optimizer.param_groups else OptimizersContainer
     is_muon = c.optimizer.name == "Muon" != before.get("optimizer.name")
-    container = optim.MuonOptimizers if is_muon else adam
+    container = inner_optim.MuonOptimizers if is_muon else adam
     groups = _optimizers(c, base, before)
     section = c.optimizer if own and is_own(own.optim.optimizer) else None
     fill("optimizer", container, section, optimizers=groups, **container_options(c, container, len(groups)))
     fill("lr_scheduler", LRSchedulersContainer, c.lr_scheduler)
-    update = optim.Optim.Config
+    update = inner_optim.Optim.Config
     if own and "_update" in overridden(class_of(own.optim)):  # ours replaces the update, so it goes beneath
         theirs: Any = type(own.optim)
         update = beneath(update, theirs)
@@ -133,7 +134,7 @@ def fill_fields(
         loaders["dataloader"] = _loader(c, v, start, keep=v.dataset in ("", run.ValidationConfig().dataset))
     fill("validator", classes["validator"] or Validator, c.validation, **loaders)
     given["dataloader"].num_mtp_layers = len(getattr(spec.model, "mtp_layers", None) or ())
-    graphs = not t.disable_cuda_graphs and differences.graphs_supported()
+    graphs = not t.disable_cuda_graphs and settings.graphs_supported()
     if graphs and configs_in(spec, VarlenInnerAttention) and not given["dataloader"].max_num_documents:
         raise UserError(
             needs_03("training.disable_cuda_graphs = false with varlen attention", "set it to true")
@@ -153,7 +154,7 @@ def _optimizers(config: run.RunConfig, base: Any, before: dict[str, Any]) -> lis
         require_one_group(config, len(groups))
     is_new = not own and (not groups or "name" in changes)
     if is_new:
-        groups = [optim.group_config(o)]
+        groups = [inner_optim.group_config(o)]
     elif changes and groups:
         changed = adam_arguments(o, changes, getattr(groups[0], "betas", ()))
         groups = [replace(groups[0], **{k: v for k, v in changed.items() if hasattr(groups[0], k)})]
@@ -163,7 +164,7 @@ def _optimizers(config: run.RunConfig, base: Any, before: dict[str, Any]) -> lis
         or changed_keys(config, before, "optimizer", ["implementation"])
     ):
         for group in groups:
-            optim.set_implementation(group, o.implementation)
+            inner_optim.set_implementation(group, o.implementation)
     return groups
 
 
@@ -175,7 +176,7 @@ def _activation_remat(section: run.ActivationCheckpointConfig, own: Any) -> Any:
     elif section.mode == "full":
         policy = FullActivationRematConfig()
     else:
-        # 0.3 recomputes every second matrix product. 0.4's default would save all those of a dense model.
+        # 0.3 recomputes every second matrix product. TorchTitan's default would now save all those of a dense model.
         policy = ActivationRematConfig(save_regions=["*"], recompute_regions=["*w13.*"])
     return replace(policy, determinism_check=section.determinism_check)
 

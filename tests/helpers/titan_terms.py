@@ -4,10 +4,11 @@ from typing import Any
 
 from torchtitan.components.optim import AdamW, OptimizersContainer
 
-from torchtitan_diloco.titan.v04 import differences
-from torchtitan_diloco.titan.v04.model import set_context_length
-from torchtitan_diloco.titan.v04.optim import Optim
-from torchtitan_diloco.titan.v04.trainer import MetricsProcessor
+from torchtitan_diloco.titan.attributes import assign
+from torchtitan_diloco.titan.engine import MetricsProcessor
+from torchtitan_diloco.titan.inner_optim import Optim
+from torchtitan_diloco.titan.installed import internals
+from torchtitan_diloco.titan.model.flavors import set_context_length
 
 _RENAMED = {
     "activation_checkpoint": "activation_remat",
@@ -44,4 +45,4 @@ def renamed(settings: dict[str, Any]) -> dict[str, Any]:
 
 def fit_model(config: Any) -> None:
     set_context_length(config.model, config.training.seq_len)
-    differences.assign(config.model, differences.COMPILED_REGIONS, [])
+    assign(config.model, internals.COMPILED_REGIONS, [])

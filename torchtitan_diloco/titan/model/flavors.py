@@ -1,6 +1,6 @@
-"""Build TorchTitan 0.4's flavors as the models that they were in 0.3, with the run's settings.
+"""Build TorchTitan's flavors as the models that they were in 0.3, with the run's settings.
 
-TorchTitan 0.4 expresses several settings in the model's config, which `apply_settings` changes.
+TorchTitan expresses several settings in the model's config, which `apply_settings` changes.
 """
 
 import importlib
@@ -33,8 +33,9 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.staging import local_shard
 from torchtitan_diloco.island.tensors import modules_of_type
 from torchtitan_diloco.outer.spec import HASH_ROUTING
+from torchtitan_diloco.titan.attributes import assign
+from torchtitan_diloco.titan.installed import internals
 from torchtitan_diloco.titan.sections import refused_by_torchtitan
-from torchtitan_diloco.titan.v04 import differences
 
 DISPATCHERS = {
     "deepep": token_dispatcher.DeepEPTokenDispatcher,
@@ -46,7 +47,7 @@ _CONTEXT_PARALLEL = {
     attention.SlidingWindowFlexInnerAttention: cp_attention.AllGatherKVSlidingWindowFlexInnerAttention,
     attention.VarlenInnerAttention: cp_attention.UlyssesVarlenInnerAttention,
     MLAAttention: cp_mla.AllGatherKVMLAFlexAttention,
-    **differences.WINDOWED_ATTENTION,
+    **internals.WINDOWED_ATTENTION,
 }
 
 
@@ -67,7 +68,7 @@ class ModelSpec:
 
 
 def sharding_options(section: run.ParallelismConfig) -> dict[str, Any]:
-    """Return the parallelism settings that 0.4 builds into a model's config."""
+    """Return the parallelism settings that TorchTitan builds into a model's config."""
     names = (
         "enable_sequence_parallel",
         "expert_parallel_degree",
@@ -81,14 +82,21 @@ def build_flavor(name: str, parallelism: run.ParallelismConfig, flavor: str, **o
     """Build a flavor with its full context length, and by default with the attention backend of 0.3."""
     build = importlib.import_module(f"torchtitan.models.{name}").build_model_config
     if "attn_backend" in inspect.signature(build).parameters:
-        options.setdefault("attn_backend", differences.GPT_OSS_ATTENTION if name == "gpt_oss" else "flex")
+        options.setdefault("attn_backend", internals.GPT_OSS_ATTENTION if name == "gpt_oss" else "flex")
     elif "attn_backend" in options:
         raise ValueError(f'"{name}" has one attention backend; remove the suffix of the flavor')
     conversions = options.pop("converters", [])
     model = build(flavor, parallelism=ParallelismConfig(**sharding_options(parallelism)), **options)
-    spec = ModelSpec(name, flavor, differences.convert(model, conversions))
+    spec = ModelSpec(name, flavor, internals.convert(model, conversions))
     restore_flavor(spec)
     return spec
+
+
+def size_of(config: Any, length: int) -> tuple[int, int]:
+    """Return a model's parameters, and its FLOPs per token in sequences of ``length`` tokens."""
+    with torch.device("meta"):
+        model = config.build()
+    return internals.parameters_and_flops(config, model, length)
 
 
 def configs_in(model: Any, kind: Any) -> list[Any]:
@@ -112,7 +120,7 @@ def restore_flavor(spec: ModelSpec) -> None:
             norm.eps = 1e-5
     for rope in configs_in(spec, RoPE):
         if spec.name == "llama3" and rope.scaling not in (None, "none"):
-            for name, value in differences.rope_fields("llama", 8.0).items():
+            for name, value in internals.rope_fields("llama", 8.0).items():
                 setattr(rope, name, value)
         if (spec.name, spec.flavor) == ("qwen3", "235B-A22B"):
             rope.theta = 5e6
@@ -141,8 +149,8 @@ def converters(config: RunConfig) -> list[Any]:
     """Configs of TorchTitan's model converters, in the order of model.converters."""
     experts = config.quantize.grouped_mm.mx
     made = {
-        "quantize.linear.mx": differences.DenseMXFP8(fqns=list(config.quantize.linear.mx.fqns)),
-        "quantize.grouped_mm.mx": differences.GroupedMXFP8(
+        "quantize.linear.mx": internals.DenseMXFP8(fqns=list(config.quantize.linear.mx.fqns)),
+        "quantize.grouped_mm.mx": internals.GroupedMXFP8(
             recipe_name=experts.recipe_name, pad_multiple=experts.pad_multiple
         ),
     }
@@ -158,9 +166,9 @@ def apply_settings(model: Any, config: RunConfig, microbatch_tokens: int) -> Non
             f"training.seq_len: exceeds the model's context length; set it to at most {model.max_context_length}"
         )
     set_context_length(model, config.training.seq_len)
-    regions = attrgetter(differences.COMPILED_REGIONS)(model)
+    regions = attrgetter(internals.COMPILED_REGIONS)(model)
     regions = [region for region in regions if ("loss" if region == "loss" else "model") in compiled]
-    differences.assign(model, differences.COMPILED_REGIONS, regions)
+    assign(model, internals.COMPILED_REGIONS, regions)
     if config.debug.moe_force_load_balance:
         for moe in configs_in(model, MoE):
             moe.router = derive(moe.router, RoundRobinTokenChoiceTopKRouter.Config)

@@ -26,10 +26,11 @@ from torchtitan_diloco.config import stored_defaults
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.migrations.settings import defaults_of
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.attributes import assign
+from torchtitan_diloco.titan.cpu import kernels
+from torchtitan_diloco.titan.engine import as_microbatch
+from torchtitan_diloco.titan.installed import internals, settings
 from torchtitan_diloco.titan.model import outputs
-from torchtitan_diloco.titan.v04 import cpu as kernels
-from torchtitan_diloco.titan.v04 import differences
-from torchtitan_diloco.titan.v04.trainer import as_microbatch
 
 pytestmark = pytest.mark.ci
 CALLS = []
@@ -180,9 +181,9 @@ def test_one_island_equals_plain_torchtitan_bit_for_bit(monkeypatch):
     assert set(CALLS) == {"engine", "validator", "metrics"}
     plain = everything()
     kernels.substitute_kernels(plain)
-    differences.assign(plain.model, differences.COMPILED_REGIONS, [])
+    assign(plain.model, internals.COMPILED_REGIONS, [])
     for name, value in (("mixed_precision_param", "float32"), ("disable_cuda_graphs", True)):
-        differences.assign(plain, differences.MOVED[name] if differences.V05 else f"training.{name}", value)
+        assign(plain, settings.MOVED.get(name, f"training.{name}"), value)
     monkeypatch.setattr("torchtitan.trainer.time.sleep", lambda seconds: None)
     with tiny.single_rank():
         trainer = plain.build()

@@ -14,13 +14,13 @@ from torchtitan_diloco.config.schema.titan_names import NEW_TEXT_MODELS, TEXT_MO
 from torchtitan_diloco.island import muon
 from torchtitan_diloco.island.tensors import canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections, is_stacked
+from torchtitan_diloco.titan.checkpoint.stored_format import StoredFormat
+from torchtitan_diloco.titan.cpu.kernels import DocSDPA
+from torchtitan_diloco.titan.inner_optim import Muon
+from torchtitan_diloco.titan.installed import internals
+from torchtitan_diloco.titan.model.flavors import routing_agreement
 from torchtitan_diloco.titan.model.loss import next_token_loss
 from torchtitan_diloco.titan.model.spec import model_spec
-from torchtitan_diloco.titan.v04.checkpoints import StoredFormat
-from torchtitan_diloco.titan.v04.cpu import DocSDPA
-from torchtitan_diloco.titan.v04.differences import MTPLoss
-from torchtitan_diloco.titan.v04.model import routing_agreement
-from torchtitan_diloco.titan.v04.optim import Muon
 
 
 def test_a_plain_04_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> None:
@@ -48,7 +48,7 @@ def test_no_checkpoint_of_an_island_is_taken_for_a_plain_one(name: str) -> None:
 
 def test_validation_scores_only_the_next_token_of_several() -> None:
     logits, labels = torch.randn(2, 5, 7), torch.randint(7, (2, 5))
-    loss, _ = next_token_loss(MTPLoss.Config().build())(tuple(logits), tuple(labels))
+    loss, _ = next_token_loss(internals.MTPLoss.Config().build())(tuple(logits), tuple(labels))
     torch.testing.assert_close(loss, nn.functional.cross_entropy(logits[0], labels[0], reduction="sum"))
 
 

@@ -15,7 +15,7 @@ from torchtitan.models.common.attention import (
 )
 from torchtitan.models.gpt_oss.model import apply_attention_sink_rescale
 
-from torchtitan_diloco.titan.v03.cpu import DocSDPA, create_boolean_mask
+from torchtitan_diloco.titan.v03.kernels import DocSDPA, create_boolean_mask
 
 OUTPUT_TOLERANCE = 2e-6
 GRADIENT_TOLERANCE = 8e-6

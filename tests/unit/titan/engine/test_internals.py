@@ -13,17 +13,18 @@ from torchtitan.observability import metrics
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from tests.helpers import islands, tiny
-from tests.unit.titan.v04.test_settings import translated
+from tests.unit.titan.engine.test_settings import translated
 from torchtitan_diloco.config.schema.catalog import unknown_model
 from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.config.schema.titan_names import CATALOG_FILE
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan import bases
+from torchtitan_diloco.titan.attributes import assign
 from torchtitan_diloco.titan.model.identity import architecture
 from torchtitan_diloco.titan.model.spec import model_spec
-from torchtitan_diloco.titan.v04 import bases, differences
-from torchtitan_diloco.util.versions import INSTALL_03, V05
+from torchtitan_diloco.util.versions import INSTALL_03, TITAN_04
 
-ONLY_05 = pytest.mark.skipif(not V05, reason="needs TorchTitan 0.5")
+ONLY_05 = pytest.mark.skipif(TITAN_04, reason="needs TorchTitan 0.5")
 
 
 def inner_events(folder: Path) -> list[dict[str, Any]]:
@@ -117,7 +118,7 @@ def test_moved_settings_are_read_from_a_base() -> None:
 )
 def test_a_base_with_a_new_setting_is_refused_by_name(path: str) -> None:
     config = llama3_debugmodel()
-    differences.assign(config, path, 0.5)
+    assign(config, path, 0.5)
     with pytest.raises(UserError, match=f'"own:recipe" uses {path.rpartition(".")[2]},'):
         bases.call_recipe("own:recipe", lambda: config, None)
 

@@ -1,4 +1,4 @@
-"""Attention and model settings for TorchTitan 0.4 on the CPU. Shapes: T tokens, H heads, K and V head sizes."""
+"""Attention and model settings for the CPU. Shapes: T tokens, H heads, K and V head sizes."""
 
 from bisect import bisect_right
 from dataclasses import dataclass
@@ -16,10 +16,10 @@ from torchtitan.models.common.linear.async_linear import AsyncColumnParallelLine
 from torchtitan.quantization.utils import has_quantization
 
 from torchtitan_diloco.titan.cpu.sdpa import OutTransform, masked_attention
+from torchtitan_diloco.titan.inner_optim import implementation_of
+from torchtitan_diloco.titan.installed import internals, settings
+from torchtitan_diloco.titan.model.flavors import configs_in
 from torchtitan_diloco.titan.own_code.classes import is_own
-from torchtitan_diloco.titan.v04 import differences
-from torchtitan_diloco.titan.v04.model import configs_in
-from torchtitan_diloco.titan.v04.optim import implementation_of
 
 
 class DocumentMasks:
@@ -117,7 +117,7 @@ def substitute_kernels(config: Any) -> None:
     for _, inner, parent, name in list(
         config.model.traverse((FlexInnerAttention.Config, VarlenInnerAttention.Config))
     ):
-        window = differences.window_of(inner)
+        window = internals.window_of(inner)
         setattr(parent, name, attention.Config(window=window, sharding_config=inner.sharding_config))
     for module in configs_in(config.model, Module):
         if hasattr(module, "inplace_wgrad_accum"):
@@ -130,7 +130,7 @@ def accelerator_features(config: Any) -> dict[str, bool]:
     """Return which of the features that `cpu.adapt` refuses a trainer's config uses."""
     groups = config.optim.optimizer.optimizers
     return {
-        "memory snapshot": differences.takes_memory_snapshots(config),
+        "memory snapshot": settings.takes_memory_snapshots(config),
         "cycle reports": config.garbage_collector.debug,
         "context parallelism": config.parallelism.context_parallel_degree > 1
         and bool(configs_in(config.model, MLAAttention)),

@@ -1,6 +1,7 @@
-"""TorchTitan 0.4's trainer, with its loader, validator and metrics, behind the attributes and hooks of 0.3's.
+"""TorchTitan's trainer, engine, loader, validator and metrics, with the attributes and hooks that `titan.api` offers.
 
-Our loaders yield batches of sequences, whereas 0.4 trains on flat microbatches. `as_microbatch` and `as_batch` convert them.
+Our loaders yield batches of sequences, whereas TorchTitan trains on flat microbatches.
+`as_microbatch` and `as_batch` convert them.
 """
 
 import math
@@ -17,18 +18,21 @@ from torchtitan.components import validator
 from torchtitan.components.data import loader
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch, TrainingMicrobatch
 from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.observability import metrics
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.tensors import modules_of_type
+from torchtitan_diloco.titan.attributes import alias
+from torchtitan_diloco.titan.checkpoint.stored_format import CheckpointManager
+from torchtitan_diloco.titan.installed import internals, settings
+from torchtitan_diloco.titan.loaders.grain_loader import NoDocuments, build_loader
 from torchtitan_diloco.titan.loaders.partition import Batch, Reader
-from torchtitan_diloco.titan.v04 import differences, model
-from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
-from torchtitan_diloco.titan.v04.differences import GRAPH, Metrics, get_mtp_token_counts
-from torchtitan_diloco.titan.v04.differences import alias as _alias
-from torchtitan_diloco.titan.v04.grain_loader import NoDocuments, build_loader
-from torchtitan_diloco.titan.v04.model import ModelSpec
-from torchtitan_diloco.util.versions import needs_03
+from torchtitan_diloco.titan.model.flavors import ModelSpec, routing_agreement
+from torchtitan_diloco.titan.step_metrics import StepMetrics
+from torchtitan_diloco.util.versions import TITAN_04, needs_03
+
+Metrics: Any = metrics.MetricsProcessor if TITAN_04 else StepMetrics
 
 
 class BaseDataLoader(loader.BaseDataLoader):
@@ -62,7 +66,7 @@ def as_microbatch(batch: Any, mtp_layers: int = 0) -> Any:
     inputs = {name: tensor.flatten() for name, tensor in batch[0].items()}
     labels = batch[1].flatten()
     padding = inputs.setdefault("padding_mask", torch.zeros_like(labels, dtype=torch.bool))
-    targets, routed = get_mtp_token_counts(
+    targets, routed = internals.get_mtp_token_counts(
         target_mask=labels != IGNORE_INDEX,
         positions=inputs["positions"],
         padding_mask=padding,
@@ -85,7 +89,7 @@ def as_batch(microbatch: Any, seq_len: int) -> Batch:
 
 
 class Validator(validator.Validator):
-    """Has the interface of 0.3's validator: it can be disabled, and reads batches of sequences from ``dl_config``."""
+    """A validator that can be disabled, and reads batches of sequences from ``dl_config``."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(validator.Validator.Config):
@@ -96,7 +100,7 @@ class Validator(validator.Validator):
     def __init__(self, config: Config, *, dp_world_size: int, **arguments: Any) -> None:
         # TorchTitan refuses a finite pass on several ranks, which `even_batches` makes safe.
         # Validation is not captured, because a graph needs batches of one size and a source's last one may be smaller.
-        super().__init__(config, dp_world_size=1, **arguments | {f"{GRAPH}_enabled": False})
+        super().__init__(config, dp_world_size=1, **arguments | {f"{settings.GRAPH}_enabled": False})
         self.dp_world_size = dp_world_size
         self.parallel_dims = dims = self.parallelism_context
         microbatches = self.parallelism.num_pp_microbatches if dims.pp_enabled else 1
@@ -141,7 +145,7 @@ class Validator(validator.Validator):
 class MetricsProcessor(Metrics):
     """TorchTitan's metrics, for a step counter that can jump.
 
-    It starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `optim.Optim`).
+    It starts a new window after each log, and stops training at a non-finite loss as 0.3 does (see `inner_optim.Optim`).
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -167,25 +171,26 @@ class MetricsProcessor(Metrics):
 
 
 @dataclass(kw_only=True, slots=True)
-class TrainingConfig(differences.TrainingConfig):
+class TrainingConfig(settings.TrainingConfig):
     """Also answers to ``seq_len``."""
 
-    seq_len = _alias("max_context_length")
+    seq_len = alias("max_context_length")
 
 
 class Engine(TrainingEngine):
     """Routes the forward and backward passes through the trainer."""
 
     forward_backward_step: Callable[..., torch.Tensor]
-    parallel_dims = _alias("parallelism_context")
+    parallel_dims = alias("parallelism_context")
 
     def forward_backward(self, **batch: Any) -> Any:
-        return ForwardBackwardResult(self.forward_backward_step(**batch), *differences.NO_METRICS)
+        loss = self.forward_backward_step(**batch)
+        return ForwardBackwardResult(loss, []) if TITAN_04 else ForwardBackwardResult(loss, [], 0)
 
     def load_checkpoint(self) -> bool:
         loaded: bool = super().load_checkpoint()
         if hasattr(self.config, "agreement"):  # of an island
-            self.config.agreement |= model.routing_agreement(self.model_parts)
+            self.config.agreement |= routing_agreement(self.model_parts)
         return loaded
 
 
@@ -200,9 +205,9 @@ class Trainer(trainer.Trainer):
         model_name: str = ""
         model_flavor: str = ""
 
-        checkpoint = _alias("checkpointer")
-        lr_scheduler = _alias("optim.lr_scheduler")
-        optimizer = _alias("optim.optimizer")
+        checkpoint = alias("checkpointer")
+        lr_scheduler = alias("optim.lr_scheduler")
+        optimizer = alias("optim.optimizer")
 
         def __post_init__(self) -> None:
             self.training.root = self
@@ -213,24 +218,24 @@ class Trainer(trainer.Trainer):
             return ModelSpec(self.model_name, self.model_flavor, self.model)
 
     engine_cls: type = Engine
-    checkpointer = _alias("engine.checkpointer")
-    device = _alias("engine.device")
-    loss_fn = _alias("engine.loss_fn")
-    lr_schedulers = _alias("engine.optim.lr_schedulers")
-    model_config = _alias("engine.model_config")
-    model_parts = _alias("engine.model_parts")
-    ntokens_seen = _alias("engine.ntokens_seen")
-    optimizers = _alias("engine.optim.optimizers")
-    parallel_dims = _alias("engine.parallelism_context")
-    pp_has_last_stage = _alias("engine.pp_has_last_stage")
+    checkpointer = alias("engine.checkpointer")
+    device = alias("engine.device")
+    loss_fn = alias("engine.loss_fn")
+    lr_schedulers = alias("engine.optim.lr_schedulers")
+    model_config = alias("engine.model_config")
+    model_parts = alias("engine.model_parts")
+    ntokens_seen = alias("engine.ntokens_seen")
+    optimizers = alias("engine.optim.optimizers")
+    parallel_dims = alias("engine.parallelism_context")
+    pp_has_last_stage = alias("engine.pp_has_last_stage")
     _in_progress: int | None = None
 
     def __init__(self, config: Config) -> None:
-        differences.require_supported(config, "the trainer's config")
+        settings.require_supported(config, "the trainer's config")
         if not issubclass(Engine, theirs := super().engine_cls):  # the engine of the user's trainer
             self.engine_cls = type(theirs.__name__, (Engine, theirs), {})
         super().__init__(config)
-        self.metrics_processor.num_flops_per_token = differences.flops_per_token(self.engine)
+        self.metrics_processor.num_flops_per_token = internals.flops_per_token(self.engine)
         self.engine.forward_backward_step = lambda **batch: self.forward_backward_step(**batch)
         dropouts = modules_of_type(self.model_parts, torch.nn.Dropout)
         if config.activation_remat and any(dropout.p for dropout in dropouts):

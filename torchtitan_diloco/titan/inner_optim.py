@@ -1,4 +1,4 @@
-"""The inner optimizers on TorchTitan 0.4."""
+"""The inner optimizers and their update, as TorchTitan's `Optim` configures them."""
 
 from collections import defaultdict
 from dataclasses import dataclass, fields

@@ -1,6 +1,6 @@
-"""job.base on TorchTitan 0.4.
+"""Turn job.base into a trainer's config and its TOML values.
 
-A built-in base keeps the values that it has in 0.3, from the catalog. Its 0.4 recipe is called only for what no TOML key
+A built-in base keeps the values that it has in 0.3, from the catalog. Its recipe is called only for what no TOML key
 expresses: model conversions, the attention backend, the loss, parameter groups and the chat loader.
 """
 
@@ -20,9 +20,9 @@ from torchtitan_diloco.config.schema.fields import keys, sections
 from torchtitan_diloco.config.schema.run import ParallelismConfig
 from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, is_own, validator_values
-from torchtitan_diloco.titan.v04 import differences
-from torchtitan_diloco.titan.v04.model import (
+from torchtitan_diloco.titan.inner_optim import implementation_of, optimizer_values
+from torchtitan_diloco.titan.installed import internals, settings
+from torchtitan_diloco.titan.model.flavors import (
     DISPATCHERS,
     ModelSpec,
     configs_in,
@@ -31,7 +31,7 @@ from torchtitan_diloco.titan.v04.model import (
     set_context_length,
     sharding_options,
 )
-from torchtitan_diloco.titan.v04.optim import implementation_of, optimizer_values
+from torchtitan_diloco.titan.own_code.classes import HYPERPARAMETERS, is_own, validator_values
 
 BALANCERS = {
     "headtail": context_parallel.HeadTailCPLoadBalancer,
@@ -62,7 +62,7 @@ def call_recipe(
 ) -> Any:
     """Return the fields of the config that ``function`` makes, its ``model_spec``, and itself as ``original``.
 
-    A config of 0.4 does not name its flavor, and its sharding is fixed when the flavor is built. The flavor tables are
+    A trainer's config does not name its flavor, and its sharding is fixed when the flavor is built. The flavor tables are
     therefore wrapped during the call, to record the name and to apply the island's ``parallelism``. With ``as_03``, they
     also build each flavor as 0.3 defines it. Raises UserError.
     """
@@ -122,8 +122,8 @@ def _require_usable(name: str, config: Any) -> None:
     container = config.optim.optimizer
     if not (container.optimizers or is_own(container) or config.override.imports):
         raise UserError(f'"{name}" must set optimizer')
-    differences.require_supported(config, f'"{name}"')
-    if getattr(config.optim, graph := f"enable_{differences.GRAPH}"):
+    settings.require_supported(config, f'"{name}"')
+    if getattr(config.optim, graph := f"enable_{settings.GRAPH}"):
         raise UserError(
             f'"{name}" sets optim.{graph}, but islands must be able to replace the learning rate; unset it'
         )
@@ -161,7 +161,7 @@ def values_of(base: Any) -> dict[str, Any]:
         for f in fields(sections()[section])
         if hasattr(target, f.name)
     }
-    found |= differences.moved_values(base)
+    found |= settings.moved_values(base)
     p, length, container = base.parallelism, found["training.seq_len"], base.optim.optimizer
     for group in container.optimizers[-1:]:
         found |= optimizer_values(group) | {"optimizer.implementation": implementation_of(group)}
@@ -173,7 +173,7 @@ def values_of(base: Any) -> dict[str, Any]:
         raise UserError("its num_tokens_per_microbatch_per_dp_rank must be a multiple of max_context_length")
     pipelined, balancer = p.pipeline_parallel_degree > 1, p.context_parallel_load_balancer
     found |= validator_values(base.validator) | {
-        "compile.enable": bool(attrgetter(differences.COMPILED_REGIONS)(base.model)),
+        "compile.enable": bool(attrgetter(internals.COMPILED_REGIONS)(base.model)),
         "job.print_config": base.debug.print_config,
         "job.save_config_file": base.debug.save_config_file,
         "model.name": base.model_spec.name,

@@ -1,4 +1,4 @@
-"""TorchTitan 0.4's checkpoint manager with the hooks and the stored keys of 0.3's."""
+"""TorchTitan's checkpoint manager, with the keys of TorchTitan 0.3, so that a checkpoint opens on every version."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -54,7 +54,7 @@ class StoredFormat:
                 continue
             for name, tensor in self._entries(key, value).items():
                 stored[name] = tensor.of(value) if tensor else value
-        # 0.3 requires this option of Adam, which 0.4 does not save.
+        # 0.3 requires this option of Adam, which later versions do not save.
         return stored | {
             key.removesuffix("amsgrad") + "capturable": False for key in stored if key.endswith(".amsgrad")
         }
@@ -121,7 +121,7 @@ class StoredState(Stateful):
 
 
 class CheckpointManager(checkpointer.CheckpointManager):
-    """Can be disabled. Also loads plain TorchTitan 0.4 checkpoints."""
+    """Can be disabled. Also loads the checkpoints of plain TorchTitan."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(checkpointer.CheckpointManager.Config):
@@ -170,7 +170,7 @@ class CheckpointManager(checkpointer.CheckpointManager):
         super()._load_checkpoint(states, checkpoint_id, from_hf=from_hf, from_quantized=from_quantized)
 
     def _create_last_step_id(self, step: int) -> str:
-        """Keep the final model among the checkpoints, where commands look for it. 0.5 would put it in ``exports``."""
+        """Keep the final model among the checkpoints, where commands look for it. TorchTitan would put it in ``exports``."""
         return self._create_checkpoint_id(step)
 
     def _save_last_step(self, curr_step: int) -> None:
@@ -179,7 +179,7 @@ class CheckpointManager(checkpointer.CheckpointManager):
 
     @contextmanager
     def _native_keys(self, wanted: bool) -> Iterator[None]:
-        """Use 0.4's own keys, which its checkpoints and its Hugging Face adapters have."""
+        """Use TorchTitan's own keys, which its checkpoints and its Hugging Face adapters have."""
         stored = {name: self.states[name] for name in (MODEL, OPTIMIZER) if wanted}
         self.states |= {name: state.native for name, state in stored.items()}
         try:

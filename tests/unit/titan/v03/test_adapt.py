@@ -17,7 +17,7 @@ from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.v03.cpu import DocSDPA
+from torchtitan_diloco.titan.v03.kernels import DocSDPA
 
 MODELS = {
     "llama3": lambda: llama3.model_registry("debugmodel"),
