@@ -28,6 +28,8 @@ LONGEST_PAUSE_S = 600
 """The Hub counts requests in windows of five minutes."""
 LEAST_TIMEOUT_S: float = 30
 """For the reply to an API request. A larger HF_HUB_DOWNLOAD_TIMEOUT raises it."""
+LONGEST_TIMEOUT_S = 86400
+"""The guides of some mirrors set HF_HUB_ETAG_TIMEOUT to decades, which overflows in the client of huggingface_hub 2."""
 
 _LOG_IN = "request access on its page at Hugging Face, and run `hf auth login` with that account"
 _CONNECT = "repeat the command on a machine that reaches the Hub, such as a login node"
@@ -151,7 +153,9 @@ def _with_timeouts[T](request: Callable[[], T]) -> T:
 def _limit_wait(request: Any) -> None:
     if _is_asking.get():  # the user's own requests stay as they are
         limits = request.extensions["timeout"]
-        request.extensions["timeout"] = {phase: limit or _timeout_s() for phase, limit in limits.items()}
+        request.extensions["timeout"] = {
+            phase: min(limit or _timeout_s(), LONGEST_TIMEOUT_S) for phase, limit in limits.items()
+        }
 
 
 def is_network_error(error: BaseException) -> bool:

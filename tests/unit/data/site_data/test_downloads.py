@@ -282,3 +282,11 @@ def test_a_stop_at_any_request_loses_no_finished_file_and_leaves_no_partial_one(
         assert finished.isdisjoint(path for kind, path in hub.requests if kind == "get")
     hub.fault = lambda kind, path: None
     assert site.digest() == digest and not partial_files()
+
+
+@pytest.mark.parametrize("variable", ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"])
+def test_a_timeout_of_decades_does_not_overflow(site, monkeypatch, variable):
+    monkeypatch.setattr(constants, variable, 1_500_000_000)
+    site.write(WEB)
+    fetch(site)
+    assert len(list(Path("data").rglob("*.jsonl"))) >= len(NAMES)
