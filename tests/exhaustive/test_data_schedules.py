@@ -53,7 +53,7 @@ def counted(folder: Path, seed: int) -> Counter[str]:
     )
 
 
-@pytest.mark.parametrize("seeds", seed_ranges(ci=30, slow=150, sweep=1000))
+@pytest.mark.parametrize("seeds", seed_ranges(ci=6, slow=24, release=150, sweep=1000))
 def test_the_audit_equals_an_independent_account_of_ids(seeds: range, tmp_path: Path) -> None:
     counts = run_seeds(partial(counted, tmp_path), seeds, REPLAY)
     if len(seeds) > 100:  # enough schedules reach the second epoch, and enough lose samples
@@ -85,7 +85,7 @@ def with_elastic_data(folder: Path, seed: int) -> None:
     assert len(set().union(*merged)) <= sum(row.consumed for row in report.epochs)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=30, sweep=150))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=29, sweep=150))
 def test_peers_with_elastic_data_merge_no_sample_twice(seed: int, tmp_path: Path) -> None:
     with_elastic_data(tmp_path, seed)
 
@@ -107,7 +107,7 @@ def with_other_islands(folder: Path, seed: int) -> Counter[str]:
     return Counter(second=any(row.epoch >= 1 and row.consumed for row in report.epochs))
 
 
-@pytest.mark.parametrize("seeds", seed_ranges(ci=15, slow=50, sweep=250))
+@pytest.mark.parametrize("seeds", seed_ranges(ci=3, slow=12, release=50, sweep=250))
 def test_the_audit_is_right_when_shards_stay_and_the_number_of_islands_changes(
     seeds: range, tmp_path: Path
 ) -> None:

@@ -139,7 +139,7 @@ def test_kill_9_of_all_islands_costs_at_most_the_steps_since_the_last_checkpoint
             assert phase == "membership wait" or named >= uncommitted(trainers) - len(trainers)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=3, sweep=50))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=1, sweep=50))
 def test_a_drained_island_resumes_from_any_phase(seed: int, corpus: Path, tmp_path: Path) -> None:
     """Nine stops, one in each phase, over the jobs of two islands."""
     with replayed_by(f"DILOCO_SEED={seed} DILOCO_SEEDS=1"), one_world():

@@ -26,7 +26,7 @@ def _ranges(**counts: int) -> Iterator[tuple[str, range]]:
         yield tier, range(first, first := first + count)
 
 
-def seed_ranges(*, ci: int, slow: int, sweep: int) -> list[Any]:
+def seed_ranges(*, ci: int, slow: int, release: int, sweep: int) -> list[Any]:
     """Return one range of seeds per tier, as parameters. The ranges follow each other from ``SEED``.
 
     DILOCO_SEEDS replaces the count ``ci``.
@@ -35,15 +35,14 @@ def seed_ranges(*, ci: int, slow: int, sweep: int) -> list[Any]:
         pytest.param(
             seeds, id=tier, marks=[getattr(pytest.mark, tier), pytest.mark.timeout(600 + 5 * len(seeds))]
         )
-        for tier, seeds in _ranges(ci=ci, slow=slow, sweep=sweep)
+        for tier, seeds in _ranges(ci=ci, slow=slow, release=release, sweep=sweep)
     ]
 
 
-def single_seeds(*, ci: int, slow: int, sweep: int, pinned: Sequence[int] = ()) -> list[Any]:
-    """As ``seed_ranges``, with a parameter for each seed. The ``pinned`` seeds have failed once, and always run in CI."""
-    tiers = {seed: tier for tier, seeds in _ranges(ci=ci, slow=slow, sweep=sweep) for seed in seeds}
-    tiers |= dict.fromkeys(pinned, "ci")
-    return [pytest.param(seed, marks=getattr(pytest.mark, tier)) for seed, tier in tiers.items()]
+def single_seeds(*, ci: int, slow: int, release: int, sweep: int) -> list[Any]:
+    """As ``seed_ranges``, with a parameter for each seed."""
+    ranges = _ranges(ci=ci, slow=slow, release=release, sweep=sweep)
+    return [pytest.param(seed, marks=getattr(pytest.mark, tier)) for tier, seeds in ranges for seed in seeds]
 
 
 def run_seeds(

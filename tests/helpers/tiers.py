@@ -2,13 +2,18 @@
 
 import pytest
 
-TIERS = ("quick", "ci", "slow", "timed", "sweep")
+TIERS = ("quick", "ci", "slow", "timed", "release", "sweep")
 """Each name is also a marker. A test belongs to the last tier that it is marked with, and without a marker to the first."""
 
 
 def slow(*values):
     """Return the values as parameters that run only in the full tier."""
     return [pytest.param(value, marks=pytest.mark.slow) for value in values]
+
+
+def release(*values):
+    """Return the values as parameters that run only before a release."""
+    return [pytest.param(value, marks=pytest.mark.release) for value in values]
 
 
 def sweep(*values):

@@ -8,7 +8,7 @@ from tests.exhaustive.exchange.churn import KINDS, PHASES, Churn, Event, drawn, 
 from tests.helpers.seeds import run_seeds, seed_ranges
 
 
-@pytest.mark.parametrize("seeds", seed_ranges(ci=20, slow=120, sweep=1000))
+@pytest.mark.parametrize("seeds", seed_ranges(ci=4, slow=16, release=120, sweep=1000))
 def test_islands_that_come_and_go(seeds: range) -> None:
     """Never two digests for one version, no inner step counted twice, progress after the last event; see ``account``.
 

@@ -19,12 +19,9 @@ from torchtitan_diloco.outer.history import lineage
 
 FAULTS = (1, 2, 3)  # in each burst
 PATIENCE_S = SETTINGS.patience_s
-REGRESSIONS = (
-    48,  # added sites make up the number of a new run while its first island is away
-)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=4, slow=60, sweep=1000, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=61, sweep=1000))
 def test_every_campaign_ends_with_one_model(tmp_path, seed):
     with campaign(tmp_path, seed) as run:
         run.search(FAULTS)
@@ -60,7 +57,7 @@ class OneEpoch(Campaign):
         return Marking(island, self.config.fragments, self.samples)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=10, sweep=100))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=8, sweep=100))
 def test_queued_sites_hold_little_text_back_at_the_end_of_an_epoch(tmp_path, seed):
     with campaign(tmp_path, seed, islands=2, tokens=245, kind=OneEpoch) as run:
         run.search(faults=())

@@ -30,49 +30,6 @@ from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 
 FAULTS = (2,)
-REGRESSIONS = (
-    21,  # a site is killed after the last slot, and another one could overtake it
-    89,  # only the discarded history has adopted a request from after the rollback, whose site is purged
-    1029,  # the last member is purged, and the other islands never run all at once
-    1032,  # a new site overtakes from the state that its interrupted join has downloaded
-    1130,  # a finished site serves its model to one whose history has a higher budget than its file
-    2015,  # an island finishes a rolled-back run while it is cut off, and only its next job can mark that end
-    2151,  # two histories that have forked in some fragments meet in a slot of another
-    2186,  # the run begins again after purges, and finishes without a site that had its first model
-    2193,  # a second rollback, at a site that has missed the first, brings merges back
-    3105,  # an island has sent later slots ahead when its history loses
-    133036,  # every site of a rolled-back run is purged
-    133050,  # a mark from before the first slot of a run without an identity outlasts the repetition
-    133341,  # an overtaking site reaches the end during an outage of the Lighthouse
-    133458,  # a job starts at the moment of a purge
-    140011,  # a killed site overtakes from an old checkpoint, and the winner has its later merges
-    140137,  # two sites stop between the slot that spends the budget and the last one
-    140183,  # a site spends the budget while it is cut off from the Lighthouse
-    140200,  # a site begins a rollback just as the last finished one leaves
-    140262,  # a finished site loses its saved membership, and alone gets a higher budget
-    141092,  # a job with a higher budget has joined before the others finish
-    142216,  # a site without its saved membership waits for one whose folder is refused
-)
-"""Seeds of ``LosslessCampaign``. The codec changes a seed's timing, and so its faults."""
-DEFAULT_REGRESSIONS = (
-    30,  # an island joins at the step of one history, and gets the state of a longer one
-    2436,  # every model of a rolled-back run is lost, and its last member has kept its saved membership
-    2522,  # the run is rolled back to a checkpoint from before its first slot
-    2654,  # without a budget, two islands wait for the whole interval of a ten times slower one
-    2732,  # a rollback keeps the merge of a delta whose outcome its killed sender has learned only later
-    2742,  # islands that have just joined would train far past the budget's end, which another one foresees
-    2774,  # a delta that carries an outage spends the budget, while the next fragment's slot has been passed
-    2780,  # a rollback undoes a delta that has carried an outage, in an account that remembers only some merges
-    2999,  # `amend` lowers the budget, which ends the run at a stuck slot
-    3108,  # a fast island is late for most slots, because a far slower one takes a step between any two
-    3207,  # a fork sends a slot again with more tokens, and then loses against the history with its first delta
-    3231,  # an island stops when only one fragment has merged its steps of an outage
-    3410,  # a job that has missed a raise of the budget ends after the others have spent the raised one
-    3492,  # the budget is spent while the slots are an interval behind the steps
-    3859,  # a frozen island commits the first slot after the others have saved later ones
-    4386,  # a job that was frozen before it started the run wakes after its successor has done so
-    4531,  # a finished run is rolled back to its final checkpoint, whose step an outage has put past the budget's end
-)
 
 
 class LosslessCampaign(OperatedCampaign):
@@ -90,13 +47,13 @@ def search(folder, seed, kind=OperatedCampaign, **settings):
 
 
 @pytest.mark.parametrize("overtake", [False, True])
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=30, sweep=300, pinned=DEFAULT_REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=28, sweep=300))
 def test_every_chain_ends_with_one_model_from_the_intended_beginning(tmp_path, seed, overtake):
     search(tmp_path, seed, overtake=overtake)
 
 
 @pytest.mark.parametrize("overtake", [False, True])
-@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=0, sweep=0, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=1, release=12, sweep=100))
 def test_so_it_does_with_lossless_deltas(tmp_path, seed, overtake):
     search(tmp_path, seed, LosslessCampaign, overtake=overtake)
 

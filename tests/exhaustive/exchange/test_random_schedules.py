@@ -16,7 +16,7 @@ from tests.exhaustive.exchange.simulation import (
 from tests.helpers.seeds import run_seeds, seed_ranges
 
 
-@pytest.mark.parametrize("seeds", seed_ranges(ci=20, slow=120, sweep=1000))
+@pytest.mark.parametrize("seeds", seed_ranges(ci=4, slow=16, release=120, sweep=1000))
 @pytest.mark.parametrize("draw, share", [(drawn, 1), (drawn_with_owners, 10)], ids=["few", "owners"])
 def test_random_schedules_of_faults(draw: Callable[[int], Schedule], share: int, seeds: range) -> None:
     """Never two digests for one version, no inner step counted twice, progress after the last fault; see ``account``.

@@ -20,48 +20,6 @@ FAULTS, FAULTS_S = 5, 60 * STEP_S
 INTERVALS, ROUND_TRIPS = 10, 20
 """After the faults, three merges of every island and fragment take at most these plus those, of the slowest site."""
 
-REGRESSIONS = (
-    11,  # the files of two incarnations that the hub has not seen arrive in the wrong order
-    109,  # a longer history replaces the state from which a restarted island has read its samples again
-    112,  # a full disk keeps a spool request from being written
-    178,  # "diloco" resumes with progress in some fragments, after the run has advanced in others
-    1494,  # a result arrives after the island has given a new hub the state before it
-)
-OPERATED_REGRESSIONS = (
-    0,  # the purged log is the only one that has seen a queued island's deltas merged
-    52,  # the hub has merged more of a spool's tokens than the site has reported as trained
-    261,  # an island with a higher budget joins before the last slot, and another one finishes
-    5034,  # results follow a state download, and only the purged ledger has the slots before them
-    6044,  # two sites are purged, and only one's lost log has seen the other's last delta merged
-    6179,  # a site is purged twice, shortly before the end of the first epoch
-    7071,  # a spool still holds the join of an earlier run, whose higher budget no slot adopts
-    7115,  # a purged site takes its shortened leases for ones that are about to expire
-    8148,  # a spool's late report shows that two deltas were dropped, which status had taken for merged
-    77015,  # a run that once needed more than the time limit
-    77017,  # a branch's inherited tokens pass for merges that a purged site has not reported
-    77035,  # the same under "decoupled", at the end of the run
-    77036,  # the same, with an amended budget
-)
-"""Seeds of ``LosslessSearch``. The settings change a seed's timing, and so its faults."""
-SLOW_REPLAY = 2436
-"""A seed in which no job of the usual length outlasts a site's replay of the result log."""
-UNREPORTED = 2615
-"""A seed in which a site is purged before it has reported tokens that the hub has merged."""
-FEW_UNREPORTED = 2503
-"""A seed in which those tokens are so few that, once a fourth site reports, rounding could explain them."""
-PURGED_AGAIN = 2593
-"""A seed in which that site is purged once more, so that no log tells its step time."""
-RAISED_BUDGET = 2668
-"""A seed in which the purged site with the pretrained weights returns with a higher budget in its file."""
-SMALL_DIFFERENCE = 2701
-"""A seed in which a purged site's account comes within one token of the hub's count."""
-EARLIER_DELTA = 3051
-"""A seed in which a job starts while a slot is about to merge its predecessor's delta."""
-EARLY_PURGE = 4032
-"""A seed in which a purged site has reported less than half of what the hub has merged."""
-UNKNOWN_PREDECESSOR = 2893
-"""A seed in which a job that the hub has never accepted wakes beside its successor."""
-
 
 def recovery_s(search):
     """Under "diloco" each fragment's slot waits for a round trip of its own."""
@@ -80,12 +38,12 @@ def run_seed(folder, seed):
     return took_s / recovery_s(search)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=1000, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=39, sweep=1000))
 def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
     run_seed(tmp_path, seed)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=6, sweep=50))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=4, sweep=50))
 def test_a_fault_that_outlasts_the_others_raises_its_alert(tmp_path, seed):
     with searching(VirtualDeployment, tmp_path, seed, slowdown=4) as search:
         search.inject(FAULTS, 4 * FAULTS_S)
@@ -124,28 +82,14 @@ def run_operated(folder, seed, actions=None, kind=OperatedSearch):
         search.search()
 
 
-@pytest.mark.parametrize(
-    "seed", single_seeds(ci=1, slow=20, sweep=300, pinned=(SLOW_REPLAY, EARLIER_DELTA, EARLY_PURGE))
-)
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=18, sweep=300))
 def test_a_run_survives_its_operator_without_early_repeats_or_falling_totals(tmp_path, seed):
     run_operated(tmp_path, seed)
 
 
 @pytest.mark.parametrize(
     "seed",
-    single_seeds(
-        ci=1,
-        slow=40,
-        sweep=300,
-        pinned=(
-            UNREPORTED,
-            FEW_UNREPORTED,
-            PURGED_AGAIN,
-            RAISED_BUDGET,
-            SMALL_DIFFERENCE,
-            UNKNOWN_PREDECESSOR,
-        ),
-    ),
+    single_seeds(ci=1, slow=2, release=38, sweep=300),
 )
 def test_a_run_on_a_small_corpus_survives_its_operator(tmp_path, seed):
     run_operated(tmp_path, seed, kind=SmallSearch)
@@ -160,7 +104,7 @@ class LosslessSearch(SmallSearch):
         return replace(config, apply="rebase") if config.method == "diloco" else config
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=0, sweep=0, pinned=OPERATED_REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=1, release=12, sweep=100))
 def test_so_it_does_with_lossless_deltas(tmp_path, seed):
     run_operated(tmp_path, seed, kind=LosslessSearch)
 

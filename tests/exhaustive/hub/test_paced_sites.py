@@ -32,7 +32,7 @@ def test_all_sites_stay_busy_before_and_after_an_outage_of_the_hub(tmp_path):
         assert not any(site.method.loop.token_account.counts().lost for site in run.sites)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=11, sweep=300))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=9, sweep=300))
 def test_no_sample_is_merged_twice_under_faults_over_http_and_spools(tmp_path, seed):
     with searching(VirtualDeployment, tmp_path, seed, method="diloco", islands=2) as search:
         search.config.keep_pace = True

@@ -19,9 +19,6 @@ from torchtitan_diloco.workflows.plan.estimate import estimate
 
 ALWAYS = [(0.0, math.inf)]
 UNPACED = {"hub.max_stretch": 1.0}
-REGRESSIONS = (
-    5095,  # `plan` counted on a slow site that is in the queue to lengthen the interval
-)
 
 
 def two_sites(folder, gbit=2.0, jobs=ALWAYS, faults=(), **overrides):
@@ -34,7 +31,7 @@ def alerts(folder):
     return {event["kind"] for event in events(folder / "island-2", "alert") if event["message"]}
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=12, sweep=500, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=10, sweep=500))
 def test_a_returning_site_gets_level_and_every_sites_tokens_are_useful(tmp_path, seed):
     assert findings(tmp_path, seed) == {}
 

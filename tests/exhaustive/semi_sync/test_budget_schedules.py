@@ -12,7 +12,7 @@ from tests.helpers.seeds import single_seeds
 H = 8
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=20, sweep=60))
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=3, release=17, sweep=60))
 def test_all_islands_end_at_the_same_slot(tmp_path, seed):
     rng = random.Random(seed)
     method = rng.choice(["diloco", "decoupled"])

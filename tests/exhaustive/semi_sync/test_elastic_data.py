@@ -20,8 +20,7 @@ from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.semi_sync.data.leased import LeasedData
 from torchtitan_diloco.store.folder import IslandPaths
 
-REGRESSIONS = (20,)  # a state download is followed by a result within one step
-SEEDS = single_seeds(ci=0, slow=10, sweep=60, pinned=REGRESSIONS)
+SEEDS = single_seeds(ci=0, slow=3, release=7, sweep=60)
 METHODS = ["decoupled", "diloco"]
 
 

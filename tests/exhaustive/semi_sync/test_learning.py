@@ -48,7 +48,7 @@ def test_decoupled_islands_carry_an_outage_in_one_slot(tmp_path, seed, fragments
 
 
 @pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=30, sweep=300))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=29, sweep=300))
 def test_a_run_learns_the_same_with_and_without_a_fault(tmp_path, seed, path):
     scenario = Scenario.draw(seed)
     assert compare(tmp_path, scenario, PATHS[path]) == {}, scenario

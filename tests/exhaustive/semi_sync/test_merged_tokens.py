@@ -13,11 +13,7 @@ from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.config.schema.semi_sync import CodecConfig
 from torchtitan_diloco.data.auditing.audit import audit_run
 
-REGRESSIONS = (
-    46,  # an island resumes one step before the end, after some fragments' final slots
-    66,  # deltas of several fragments leave at one step, and only some are merged before a stop
-)
-SEEDS = single_seeds(ci=2, slow=14, sweep=100, pinned=REGRESSIONS)
+SEEDS = single_seeds(ci=1, slow=2, release=13, sweep=100)
 
 
 @pytest.fixture

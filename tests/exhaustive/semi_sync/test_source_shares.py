@@ -111,7 +111,7 @@ def troubled_chain(site, rng):
         clock.sleep(rng.uniform(6, 10))
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=5, sweep=50))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=3, sweep=50))
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 def test_each_source_gets_its_share_through_stops_kills_a_purge_and_a_stage(tmp_path, method, seed):
     rng = random.Random(seed)

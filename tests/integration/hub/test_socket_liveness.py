@@ -11,8 +11,6 @@ FAULTS, FAULTS_S = 6, 6.0
 INTERVALS, TIMEOUTS_S = 10, 30.0
 """After the faults, three merges of every island and fragment take at most these intervals plus this time."""
 
-REGRESSIONS = ()
-
 
 def run_seed(folder, seed):
     """Odd seeds leave the islands their timeout. In the others, the client must recover by itself."""
@@ -25,7 +23,7 @@ def run_seed(folder, seed):
     return took_s / limit_s
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=8, sweep=100, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=3, release=5, sweep=100))
 def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
     run_seed(tmp_path, seed)
 

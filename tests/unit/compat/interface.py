@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, get_args
 from unittest import mock
 
-import pytest
 import tyro
 from starlette.routing import Route
 
+from tests.helpers.tiers import slow
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.fields import Kind, kinds
 from torchtitan_diloco.hub.core.coordinator import Hub
@@ -41,8 +41,8 @@ REQUIRED = "<required>"
 
 
 def newest_is_quick(releases: tuple[str, ...]) -> list[Any]:
-    """Return the releases as parameters. Only the newest runs in the quick tier, which would otherwise grow with each."""
-    return [*(pytest.param(release, marks=pytest.mark.ci) for release in releases[:-1]), releases[-1]]
+    """Return the releases as parameters. All but the newest are in the full tier, so that CI does not grow with each."""
+    return [*slow(*releases[:-1]), releases[-1]]
 
 
 def is_before_1_0(release: str) -> bool:

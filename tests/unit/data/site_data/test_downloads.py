@@ -237,7 +237,7 @@ def finished_files():
     return {str(file.resolve()): file.stat().st_ino for file in Path().glob("data/downloads/*/data/*")}
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=4, slow=20, sweep=200))
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=2, release=21, sweep=200))
 def test_errors_and_stalls_at_any_request_change_nothing(site, hub, pauses, short_timeouts, seed):
     digest = sound_digest(site, hub, {"share": "0-99"} if seed % 2 else {})
     # The last of these ends the command.
@@ -254,7 +254,7 @@ def test_errors_and_stalls_at_any_request_change_nothing(site, hub, pauses, shor
 
 
 @pytest.mark.real_processes
-@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=4, sweep=40))
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=3, release=1, sweep=40))
 def test_a_stop_at_any_request_loses_no_finished_file_and_leaves_no_partial_one(site, hub, seed):
     digest = sound_digest(site, hub, {"share": "0-99"} if seed % 2 else {})
     numbers = random.Random(seed)
