@@ -40,7 +40,7 @@ from torchtitan_diloco.net import tokens
 from torchtitan_diloco.util import runtime
 from torchtitan_diloco.util.versions import TITAN_03
 
-pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress"]
+pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress", "tests.helpers.durations"]
 collect_ignore = ["unit/titan/engine" if TITAN_03 else "unit/titan/v03"]
 
 # No deadline per example: other work shares the CPUs, and each test has its own timeout.
