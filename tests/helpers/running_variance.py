@@ -8,7 +8,8 @@ from dataclasses import dataclass, fields
 
 import torch
 from torchtitan.models.common import RMSNorm
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
+
+from tests.helpers.titan_recipes import model_of, recipe
 
 SEEN = "variances.txt"
 INITIAL = 100.0
@@ -35,10 +36,14 @@ class TrackingNorm(RMSNorm):
 
 
 def config():
-    base = llama3_debugmodel()
-    model = base.model_spec.model
+    base = recipe("llama3", "llama3_debugmodel")
+    model = model_of(base)
     del model.layers[1:]
     model.norm = TrackingNorm.Config(**{f.name: getattr(model.norm, f.name) for f in fields(model.norm)})
     base.hf_assets_path = "bundled:bpe2048"
-    base.parallelism.spmd_backend = "partial_dtensor"
+    if hasattr(base.parallelism, "spmd_backend"):  # TorchTitan 0.3
+        base.parallelism.spmd_backend = "partial_dtensor"
+    else:
+        placements = model.norm.sharding_config.state_shardings
+        placements["variance"] = placements["weight"]
     return base

@@ -16,8 +16,7 @@ from unittest import mock
 
 import psutil
 import torch
-from torch.utils.data import IterableDataset
-from torchtitan.components.dataloader import ParallelAwareDataloader
+from torch.utils.data import DataLoader, IterableDataset
 
 from harness.events import events
 from harness.ports import free_port
@@ -41,6 +40,7 @@ from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.titan import method_setup
+from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.checkpoint import saving
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.titan.metrics import IslandMetrics
@@ -213,23 +213,21 @@ class Rows(IterableDataset[Any]):
             yield {"input": tokens[:-1], "positions": torch.arange(64)}, tokens[1:]
 
 
-class WorkerLoader(ParallelAwareDataloader):
-    """TorchTitan's loader with worker processes."""
+class WorkerLoader(DataLoader[Any], BaseDataLoader):
+    """A user's loader with PyTorch's worker processes."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(ParallelAwareDataloader.Config):
-        """Loader configuration."""
+    class Config(BaseDataLoader.Config):
+        num_workers: int = 0
 
-    def __init__(
-        self, config: Config, *, dp_world_size: int, dp_rank: int, local_batch_size: int, **_: Any
-    ) -> None:
-        super().__init__(
-            Rows(),
-            dp_rank=dp_rank,
-            dp_world_size=dp_world_size,
-            batch_size=local_batch_size,
-            num_workers=config.num_workers,
-        )
+    def __init__(self, config: Config, *, local_batch_size: int, **_: Any) -> None:
+        super().__init__(Rows(), batch_size=local_batch_size, num_workers=config.num_workers)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Each job reads the same rows."""
 
 
 def jobs_in_a_row(

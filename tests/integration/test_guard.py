@@ -133,7 +133,6 @@ def drain(job):
 
 
 @pytest.mark.real_processes
-@pytest.mark.titan03
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("method, peers", [("decoupled", 0), ("decoupled", 1), ("diloco", 0), ("diloco", 1)])
 def test_a_next_job_at_100_times_the_rate_does_not_reach_the_model(start, method, peers):
@@ -156,7 +155,6 @@ def test_a_next_job_at_100_times_the_rate_does_not_reach_the_model(start, method
 
 
 @pytest.mark.real_processes
-@pytest.mark.titan03
 @pytest.mark.timeout(400)
 def test_a_faulty_island_is_rejected_beside_a_peer_whose_deltas_are_as_small_as_in_a_cooldown(start):
     run = "--semi_sync.method=diloco --semi_sync.num_islands=2"
@@ -174,7 +172,6 @@ def test_a_faulty_island_is_rejected_beside_a_peer_whose_deltas_are_as_small_as_
 
 
 @pytest.mark.real_processes
-@pytest.mark.titan03
 @pytest.mark.timeout(400)
 def test_a_healthy_newcomer_is_merged_beside_an_island_at_a_tenth_of_the_rate(start):
     run = "--semi_sync.method=decoupled --semi_sync.num_islands=1"

@@ -9,7 +9,6 @@ SCALE = 8
 
 
 @pytest.mark.ci
-@pytest.mark.titan03
 def test_the_watchdog_knows_of_a_larger_batch_before_its_first_pass(tmp_path, monkeypatch):
     semi_sync = "sync_every = 2, fragments = 1, overlap = 0, outer.adaptive = false"
     run = held_out_run.write_run(tmp_path / "run", semi_sync=semi_sync)

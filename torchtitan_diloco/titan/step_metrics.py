@@ -25,6 +25,19 @@ class Loggers(list[Any]):
             logger.close()
 
 
+class SteppedWandB(metrics.WandBLogger):
+    """Gives W&B the training step as its own step, so that it drops the steps that a restart trains again."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(metrics.WandBLogger.Config):
+        """Declared here so that it builds this logger."""
+
+    def log(self, values: dict[str, Any], step: int) -> None:
+        prefix = f"{self.tag}/" if self.tag else ""
+        row = {prefix + name: value for name, value in values.items()}
+        self.wandb.log(row | {"trainer/step": step}, step=step)
+
+
 class StepMetrics(metrics.MetricsProcessor):
     """Logs each step at once, through ``log`` and ``logger``.
 
@@ -47,7 +60,8 @@ class StepMetrics(metrics.MetricsProcessor):
         self.loggers.append(self.logger)
 
     def _build_metric_logger(self, *, config: Any, **arguments: Any) -> Any:
-        wanted = [kind.Config() for key, kind in LOGGERS.items() if getattr(config, key)]
+        kinds = LOGGERS | {"enable_wandb": SteppedWandB}
+        wanted = [kind.Config() for key, kind in kinds.items() if getattr(config, key)]
         try:
             # Only TorchTitan's constructor knows which ranks write, and where.
             return Loggers(

@@ -27,6 +27,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.outer.registry import is_known
 from torchtitan_diloco.slurm.sites.profiles import Site, site_names
 from torchtitan_diloco.train import import_trainer
+from torchtitan_diloco.util.versions import TITAN_03
 
 RELEASE = RELEASES[-1]
 API = recorded(RELEASE, "api")
@@ -116,6 +117,8 @@ def test_the_event_schema_keeps_its_fields() -> None:
 def test_supported_python_names_remain(module: str) -> None:
     import_trainer()
     found = list(breaks(module, importlib.import_module(module), API[module]))
+    if not TITAN_03:  # the record has the fields that this class inherits from TorchTitan 0.3
+        found = [each for each in found if not each.startswith(f"{module}.DiLoCoTrainer.Config.() took")]
     assert not found, "\n".join(found)
 
 

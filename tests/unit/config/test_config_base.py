@@ -5,15 +5,15 @@ import json
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from tests.helpers.light_cli import validate
+from tests.helpers.titan_recipes import model_of, recipe_module
 from torchtitan_diloco.titan import cpu
 
 cpu.install()
-
-from torchtitan.trainer import Trainer  # noqa: E402
 
 from torchtitan_diloco.config import defaults  # noqa: E402
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml  # noqa: E402
@@ -23,8 +23,10 @@ from torchtitan_diloco.config.schema.fields import get, put  # noqa: E402
 from torchtitan_diloco.config.schema.run import RunConfig  # noqa: E402
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS  # noqa: E402
 from torchtitan_diloco.errors import UserError  # noqa: E402
+from torchtitan_diloco.titan.api import Trainer  # noqa: E402
 from torchtitan_diloco.titan.generate_catalog import base_config, make_table, without_hardware  # noqa: E402
 from torchtitan_diloco.titan.translate import trainer_config  # noqa: E402
+from torchtitan_diloco.util.versions import SERIES, TITAN_03  # noqa: E402
 
 REPLACED = {"dataloader", "checkpoint", "metrics", "dump_folder"}
 """What a run of ours has of its own: loader, checkpointer, metrics, and the island's folder."""
@@ -32,15 +34,21 @@ REPLACED = {"dataloader", "checkpoint", "metrics", "dump_folder"}
 
 def test_the_table_matches_the_installed_torchtitan() -> None:
     """If this fails: python -m torchtitan_diloco.titan.generate_catalog"""
-    assert json.loads(catalog.CATALOG_FILE.read_text()) == json.loads(json.dumps(make_table()))
+    file = catalog.CATALOG_FILE if TITAN_03 else catalog.CATALOG_ADDITIONS
+    assert json.loads(file.read_text()) == json.loads(json.dumps(make_table()))
 
 
 def test_the_names_that_validate_knows_are_those_that_torchtitan_and_torch_take() -> None:
     from torch.distributed.pipelining.schedules import get_schedule_class
-    from torchtitan.hf_datasets.text_datasets import DATASETS
+
+    if TITAN_03:
+        from torchtitan.hf_datasets.text_datasets import DATASETS
+
+        assert DATASETS["c4_test"].path == titan_names.TEST_SET
+    else:
+        from torchtitan.components.data.text_datasets import DATASETS
 
     assert set(titan_names.DATASETS) == set(DATASETS) - {"sums"}  # which the example project registers
-    assert DATASETS["c4_test"].path == titan_names.TEST_SET
     with pytest.raises(ValueError, match=re.escape(str(list(titan_names.PIPELINE_SCHEDULES)))):
         get_schedule_class("none of them")
 
@@ -75,6 +83,7 @@ def assets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (Path(folder) / "tokenizer.json").write_text("{}")
 
 
+@pytest.mark.titan03  # a base keeps these values on later versions; see test_bases.py and test_shipped_functions.py
 @pytest.mark.usefixtures("assets")
 @pytest.mark.parametrize("base", bases())
 def test_the_configuration_of_a_base_is_torchtitans_own(base: str, tmp_path: Path) -> None:
@@ -159,17 +168,13 @@ def test_the_size_reaches_model_and_loss_of_a_base(tmp_path: Path) -> None:
     sizes = "[model]\nvocab_size = 99\nn_layers = 1\n"
     resolved = loaded(tmp_path, "llama3.llama3_debugmodel_varlen_attn", sizes)
     c = trainer_config(Trainer.Config, resolved.config)
-    assert len(c.model_spec.model.layers) == 1
-    assert c.model_spec.model.vocab_size == c.loss.loss_fn.global_vocab_size == 99
-    assert (
-        type(c.model_spec.model.layers[0].attention.inner_attention).__qualname__ == "VarlenAttention.Config"
-    )
+    assert len(model_of(c).layers) == 1
+    assert model_of(c).vocab_size == c.loss.loss_fn.global_vocab_size == 99
+    assert type(model_of(c).layers[0].attention.inner_attention).__qualname__.startswith("Varlen")
 
 
 @pytest.mark.usefixtures("assets")
-@pytest.mark.parametrize(
-    "base", ["llama3.llama3_debugmodel", "torchtitan.models.llama3.config_registry:llama3_debugmodel"]
-)
+@pytest.mark.parametrize("base", ["llama3.llama3_debugmodel", f"{recipe_module('llama3')}:llama3_debugmodel"])
 def test_a_base_trains_on_sequences_that_its_loss_chunks_do_not_divide(base: str, tmp_path: Path) -> None:
     resolved = loaded(tmp_path, base, "[training]\nseq_len = 100\n")
     assert trainer_config(Trainer.Config, resolved.config).loss.num_chunks == 4
@@ -179,7 +184,7 @@ def test_a_base_trains_on_sequences_that_its_loss_chunks_do_not_divide(base: str
 def test_several_parameter_groups_stay_or_are_refused_but_are_never_flattened(tmp_path: Path) -> None:
     base = "qwen3.qwen3_debugmodel_moe_param_groups"
     c = trainer_config(Trainer.Config, loaded(tmp_path, base).config)
-    assert len(c.optimizer.param_groups) == 3
+    assert len(c.optimizer.param_groups if TITAN_03 else c.optimizer.optimizers) == 3
     with pytest.raises(UserError, match="3 parameter groups"):
         trainer_config(Trainer.Config, loaded(tmp_path, base, "[optimizer]\nlr = 0.1\n").config)
     table = '[[optimizer.param_groups]]\npattern = "norm"\n'
@@ -190,11 +195,13 @@ def test_several_parameter_groups_stay_or_are_refused_but_are_never_flattened(tm
 
 
 def test_another_torchtitan_is_asked_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("importlib.metadata.version", lambda _: "0.3.7")
+    monkeypatch.setattr("importlib.metadata.version", lambda _: f"{SERIES}.7")
+    asked = Mock(wraps=make_table)
+    monkeypatch.setattr("torchtitan_diloco.titan.generate_catalog.make_table", asked)
     catalog._table.cache_clear()
     try:
         assert loaded(tmp_path, "qwen3.qwen3_14b").config.training.steps == 3000
-        assert catalog._table()["torchtitan"] == "0.3.7"
+        assert asked.call_count == 1
     finally:
         catalog._table.cache_clear()
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.helpers.titan_recipes import recipe
 from torchtitan_diloco.config.load import load_again, load_config
 from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.store.migrations.settings import defaults_of
@@ -51,12 +52,9 @@ def test_the_model_and_the_other_settings_decide(tmp_path, text, expected):
 
 
 def large_model():
-    from torchtitan.models.llama3.config_registry import llama3_8b
-
-    return llama3_8b()
+    return recipe("llama3", "llama3_8b")
 
 
-@pytest.mark.titan03
 def test_the_model_of_a_config_function_counts(tmp_path):
     base = 'job.base = "tests.unit.config.test_streaming_defaults:large_model"\n'
     assert chosen(load(tmp_path, base)) == (10, 4)

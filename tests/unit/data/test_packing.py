@@ -1,6 +1,8 @@
 """Packing: every token of every document is predicted exactly once, from the tokens before it in its document."""
 
 from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +15,7 @@ from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.preparing import writer
 from torchtitan_diloco.data.preparing.packing import Block, Packer
 from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 def documents_of(lengths: list[int]) -> list[np.ndarray]:
@@ -90,6 +93,32 @@ def test_a_split_document_repeats_its_last_token_as_the_next_rows_first() -> Non
     assert block.tokens[0, -1] == block.tokens[1, 0]
 
 
+def rows_of_torchtitan(texts: list[str], tokenizer, seq_len: int, monkeypatch: pytest.MonkeyPatch) -> list:
+    """Return the inputs and labels of one pass of TorchTitan's text loader."""
+    from datasets import Dataset
+
+    rows = Dataset.from_list([{"text": text} for text in texts])
+    if TITAN_03:
+        from torchtitan.hf_datasets import DatasetConfig, text_datasets
+
+        source = DatasetConfig("", lambda path: rows, lambda sample: sample["text"])
+        monkeypatch.setitem(text_datasets.DATASETS, "toy", source)
+        return list(text_datasets.HuggingFaceTextDataset("toy", None, tokenizer, seq_len))
+    from torchtitan_diloco.titan.loaders.grain_loader import text_loader
+
+    tokenizer.bos_token = None  # unlike 0.3, it would add no BOS to a text that spells one at its start
+    monkeypatch.setattr("datasets.load_dataset", lambda *_, **__: rows)
+    loader = replace(text_loader("c4_test", None), repeat=False).build(
+        dp_world_size=1,
+        dp_rank=0,
+        tokenizer=tokenizer,
+        max_context_length=seq_len,
+        num_tokens_per_microbatch=seq_len,
+    )
+    with closing(loader):
+        return [(row.as_input_dict(), row.labels) for row in loader if not row.padding_mask.any()]
+
+
 @pytest.mark.parametrize(
     "kind", ["plain", "no bos", "one token for both", "adds both itself", "pads and truncates"]
 )
@@ -97,9 +126,7 @@ def test_sequences_equal_those_of_torchtitans_text_loader(
     kind: str, make_tokenizer: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Inputs, labels, positions and dtypes, over many rows, shards and record batches."""
-    from datasets import Dataset
     from torchtitan.components.tokenizer import HuggingFaceTokenizer
-    from torchtitan.hf_datasets import DatasetConfig, text_datasets
 
     folder, seq_len = make_tokenizer(kind), 16
     texts = [
@@ -114,11 +141,7 @@ def test_sequences_equal_those_of_torchtitans_text_loader(
 
     tokenizer = HuggingFaceTokenizer(tokenizer_path=str(folder))
     tokenizer.tokenizer.no_padding()
-    source = DatasetConfig(
-        "", lambda path: Dataset.from_list([{"text": text} for text in texts]), lambda sample: sample["text"]
-    )
-    monkeypatch.setitem(text_datasets.DATASETS, "toy", source)
-    theirs = list(text_datasets.HuggingFaceTextDataset("toy", None, tokenizer, seq_len))
+    theirs = rows_of_torchtitan(texts, tokenizer, seq_len, monkeypatch)
 
     ours = corpus.read(np.arange(len(corpus)))
     assert len(theirs) == len(corpus) > 100

@@ -10,6 +10,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.sharding import Report
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +45,8 @@ def test_each_fragment_is_scattered_and_mixed_by_itself_rows_of_cut_tensors_incl
 
 def test_activation_checkpoint_wrappers_change_neither_names_nor_bits(alone):
     plain, wrapped = alone("plain"), alone("wrapped")
-    assert wrapped["wrappers"] > 0 and plain["wrappers"] == 0
+    # Since TorchTitan 0.4, recomputation needs no wrapper.
+    assert (wrapped["wrappers"] > 0) == TITAN_03 and plain["wrappers"] == 0
     assert wrapped["tensors"] == plain["tensors"]
     assert wrapped["founding"] == plain["founding"] and wrapped["random"] == plain["random"]
     assert load_file(wrapped["file"])["flat"].equal(load_file(plain["file"])["flat"])

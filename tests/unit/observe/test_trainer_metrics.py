@@ -1,5 +1,6 @@
 """What a trainer records for monitoring."""
 
+import sys
 from unittest import mock
 
 import pytest
@@ -30,9 +31,10 @@ def test_wandb_gets_the_outer_curves_and_events_get_site_mfu_and_deadline(tmp_pa
         "diloco", tmp_path, sync_every=2, steps=4, layers=1, walltime=WalltimeConfig(minutes=600)
     )
     config.metrics.enable_wandb = True
-    with mock.patch("torchtitan.components.metrics.WandBLogger") as wandb, tiny.single_rank():
+    monkeypatch.setitem(sys.modules, "wandb", wandb := mock.MagicMock(__spec__=None))
+    with tiny.single_rank():
         islands.run_to_the_end(config)
-    calls = [call.args for call in wandb.return_value.log.call_args_list]
+    calls = [(call.args[0], call.kwargs["step"]) for call in wandb.log.call_args_list]
     outer = {step: scalars for scalars, step in calls if "outer/participants" in scalars}
     (start,), inner = events(tmp_path, "start"), events(tmp_path, "inner")[-1]
     assert list(outer) == [2, 4] and outer[4]["outer/total_tokens"] == 4 * inner["tokens"]

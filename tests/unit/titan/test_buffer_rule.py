@@ -21,8 +21,8 @@ EXPERTS = ("qwen3", "--model.flavor=debugmodel_moe")
 @pytest.mark.parametrize(
     "model, rule, other",
     [
-        pytest.param(VARIANCE, "auto", "outer_step", marks=[pytest.mark.ci, pytest.mark.titan03]),
-        pytest.param(VARIANCE, "outer_step", "average", marks=[pytest.mark.ci, pytest.mark.titan03]),
+        pytest.param(VARIANCE, "auto", "outer_step", marks=pytest.mark.ci),
+        pytest.param(VARIANCE, "outer_step", "average", marks=pytest.mark.ci),
         pytest.param(EXPERTS, "auto", "outer_step", marks=pytest.mark.slow),
     ],
     ids=["averaged", "stepped", "experts"],

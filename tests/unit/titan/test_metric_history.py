@@ -19,6 +19,7 @@ from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.titan.api import metrics
 from torchtitan_diloco.titan.metrics import WandbCurves
 from torchtitan_diloco.titan.validation import IslandValidator
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 @pytest.fixture(autouse=True)
@@ -102,14 +103,26 @@ def test_a_restart_reopens_the_same_offline_wandb_run(
 
 
 def recorded_wandb_runs(opened: dict[str, dict[int, Any]]) -> Any:
-    """Replace TorchTitan's W&B logger with one that drops earlier steps, as W&B does."""
+    """Replace W&B's client with one that drops earlier steps, as W&B does."""
+    steps: dict[int, Any] = {}
 
-    def open_run(*_: Any, **__: Any) -> Any:
+    def init(**_: Any) -> None:
+        nonlocal steps
         steps = opened.setdefault(os.environ["WANDB_RUN_NAME"], {})
-        log = lambda values, step: step >= max(steps, default=0) and steps.setdefault(step, {}).update(values)
-        return mock.Mock(log=log)
 
-    return mock.patch.object(metrics, "WandBLogger", open_run)
+    def log(values: dict[str, Any], step: int, **_: Any) -> None:
+        if step >= max(steps, default=0):
+            steps.setdefault(step, {}).update(values)
+
+    return mock.patch.multiple("wandb", init=init, log=log, define_metric=mock.Mock())
+
+
+def wandb_logger(folder: Path) -> Any:
+    if TITAN_03:
+        return metrics.WandBLogger(str(folder))
+    from torchtitan_diloco.titan.step_metrics import SteppedWandB
+
+    return SteppedWandB.Config().build(log_dir=str(folder))
 
 
 @pytest.mark.ci
@@ -147,7 +160,7 @@ def test_the_real_wandb_stores_the_steps_after_a_rollback(
     for name in ("WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR"):
         monkeypatch.setenv(name, str(tmp_path / "home"))
     wandb, runs = pytest.importorskip("wandb"), []
-    curves = WandbCurves(WandbWriter(tmp_path, "job", 0, 1), lambda: metrics.WandBLogger(str(tmp_path)))
+    curves = WandbCurves(WandbWriter(tmp_path, "job", 0, 1), lambda: wandb_logger(tmp_path))
     try:
         for steps, loss in ((range(1, 6), 9.0), (range(3, 5), 1.0)):
             curves.roll_back(steps[0] - 1)

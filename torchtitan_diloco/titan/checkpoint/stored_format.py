@@ -127,6 +127,13 @@ class CheckpointManager(checkpointer.CheckpointManager):
     class Config(checkpointer.CheckpointManager.Config):
         enable: bool = False
 
+        def __post_init__(self) -> None:
+            # TorchTitan refuses a new optimizer under a loaded schedule, whose rate `apply_schedule` restores.
+            excluded: list[str] = self.exclude_from_loading
+            self.exclude_from_loading: list[str] = [name for name in excluded if name != OPTIMIZER]
+            checkpointer.CheckpointManager.Config.__post_init__(self)
+            self.exclude_from_loading = excluded
+
     states: dict[str, Any]
 
     def __init__(self, config: Config, **arguments: Any) -> None:

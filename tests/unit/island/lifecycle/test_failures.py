@@ -69,6 +69,7 @@ def test_a_non_finite_loss_is_reported_with_its_step() -> None:
     assert "of step 6 is not finite" in what.sentence and "optimizer.lr" in what.sentence
 
 
+@pytest.mark.titan03  # on later versions, `engine.MetricsProcessor` raises the error
 def test_torchtitans_message_is_unchanged() -> None:
     import torchtitan.trainer
 

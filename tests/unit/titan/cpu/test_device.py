@@ -7,14 +7,12 @@ import types
 
 import pytest
 import torch
-from torchtitan.components import metrics
-from torchtitan.distributed import parallel_dims
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.models.common import attention as tt_attention
-from torchtitan.models.common import decoder
 from torchtitan.tools import utils
 
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import ParallelDims, metrics
 from torchtitan_diloco.titan.cpu import device
 
 
@@ -31,12 +29,9 @@ def test_modules_that_were_imported_before_are_rebound(loaded_module):
     assert cpu.install() is True
     assert loaded_module.device_type == "cpu"
     assert loaded_module.device_module.device_count() == 1
-    assert (
-        loaded_module.create_attention_mask
-        is decoder.create_attention_mask
-        is tt_attention.create_attention_mask
-    )
-    for module in (utils, metrics, parallel_dims, dist_utils):
+    assert loaded_module.create_attention_mask is tt_attention.create_attention_mask
+    assert tt_attention.create_attention_mask is device.create_boolean_mask
+    for module in (utils, metrics, sys.modules[ParallelDims.__module__], dist_utils):
         assert module.device_type == "cpu"
     assert metrics.device_module is utils.device_module is dist_utils.device_module
 

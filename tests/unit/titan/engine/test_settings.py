@@ -12,8 +12,9 @@ from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.bases import remat_mode
 from torchtitan_diloco.titan.checkpoint.manager import IslandCheckpointManager
-from torchtitan_diloco.titan.generate_catalog import make_table
+from torchtitan_diloco.titan.loaders.grain_loader import datasets_of
 from torchtitan_diloco.titan.model.shape import shape_of
 from torchtitan_diloco.titan.model.spec import model_spec
 from torchtitan_diloco.titan.translate import trainer_config
@@ -134,5 +135,25 @@ def test_flavors_have_the_shapes_of_03() -> None:
             )
 
 
-def test_the_catalog_lists_the_added_flavors() -> None:
-    assert json.loads(catalog.CATALOG_ADDITIONS.read_text()) == make_table()
+def test_numbers_arrive_where_they_belong() -> None:
+    adam = {"lr": 0.25, "beta1": 0.5, "beta2": 0.6, "eps": 0.125, "weight_decay": 0.75}
+    config = translated(
+        {f"optimizer.{key}": value for key, value in adam.items()}
+        | {"training.max_norm": 3.0, "training.gc_freq": 7, "lr_scheduler.warmup_steps": 9}
+        | {"training.dataset": "c4", "validation.enable": True, "validation.dataset_path": "/v"}
+        | {"job.print_config": True, "parallelism.context_parallel_load_balancer": "none"}
+    )
+    (group,) = config.optim.optimizer.optimizers
+    assert (group.pattern, group._owner.__name__) == (".*", "AdamW")
+    assert (group.lr, group.betas, group.eps, group.weight_decay) == (0.25, (0.5, 0.6), 0.125, 0.75)
+    assert (config.optim.max_norm, config.garbage_collector.gc_freq) == (3.0, 7)
+    assert config.optim.lr_scheduler.warmup_steps == 9
+    sources = [datasets_of(each.dataloader)[0].source.path for each in (config, config.validator)]
+    assert sources == ["allenai/c4", "/v"]
+    assert config.debug.print_config and config.parallelism.context_parallel_load_balancer is None
+    assert config.loss.loss_fn.global_vocab_size == config.model.vocab_size == 2048
+
+
+@pytest.mark.parametrize("mode", ["none", "full", "selective"])
+def test_the_mode_picks_the_policy_of_recomputation(mode: str) -> None:
+    assert remat_mode(translated({"activation_checkpoint.mode": mode}).activation_remat) == mode

@@ -1,4 +1,4 @@
-"""DocSDPA equals attention written out in fp64 under TorchTitan's own document masks, outputs and gradients."""
+"""DocSDPA equals attention written out in fp64 with a mask for each document, in its outputs and gradients."""
 
 import itertools
 
@@ -6,16 +6,10 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from torch.nn.attention.flex_attention import and_masks
-from torchtitan.models.common.attention import (
-    get_causal_mask_mod,
-    get_document_mask_mod,
-    get_efficient_causal_mask_mod_for_packed_document,
-    get_sliding_window_mask_mod,
-)
 from torchtitan.models.gpt_oss.model import apply_attention_sink_rescale
 
-from torchtitan_diloco.titan.v03.kernels import DocSDPA, create_boolean_mask
+from torchtitan_diloco.titan.cpu.adapt import kernels
+from torchtitan_diloco.util.versions import TITAN_03
 
 OUTPUT_TOLERANCE = 2e-6
 GRADIENT_TOLERANCE = 8e-6
@@ -26,10 +20,14 @@ def positions_of(rows: list[list[int]]) -> torch.Tensor:
     return torch.tensor([[p for length in row for p in range(length)] for row in rows])
 
 
-def torchtitan_mask(positions: torch.Tensor, *more) -> torch.Tensor:
-    mods = [get_causal_mask_mod(), get_efficient_causal_mask_mod_for_packed_document(positions), *more]
-    B, L = positions.shape
-    return create_boolean_mask(and_masks(*mods), B, None, L, L, device="cpu", BLOCK_SIZE=128)
+def attend(q, k, v, positions, **options):
+    """Run the installed version's DocSDPA on (B, L, N, H) tensors."""
+    config = kernels.DocSDPA.Config()
+    if TITAN_03:
+        return config.build()(q, k, v, attention_masks=mask_by_loops(positions), **options)
+    masks = config.build_attention_metadata(positions.flatten(), max_context_length=positions.shape[1])
+    out = config.build()(*(x.flatten(0, 1) for x in (q, k, v)), attention_metadata=masks, **options)
+    return out.unflatten(0, positions.shape)
 
 
 def mask_by_loops(positions: torch.Tensor, window: int | None = None) -> torch.Tensor:
@@ -72,9 +70,9 @@ def assert_equal_to_reference(
     want, lse = reference(*qkv64, mask_by_loops(positions), scale)
     if epilogue is not None:
         want = epilogue(want, lse)
-    got = DocSDPA.Config().build()(
+    got = attend(
         *qkv32,
-        attention_masks=torchtitan_mask(positions),
+        positions,
         scale=scale,
         enable_gqa=heads != kv_heads,
         out_transform=epilogue,
@@ -113,23 +111,11 @@ def test_equals_dense_fp64_on_any_packing(rows, seed, heads, H):
     assert_equal_to_reference(positions_of(rows), seed=seed, heads=heads[0], kv_heads=heads[1], H=H, v_H=H)
 
 
-@settings(max_examples=100)
-@given(rows=packings())
-def test_three_definitions_of_the_document_mask_agree(rows):
-    positions = positions_of(rows)
-    B, L = positions.shape
-    by_id = create_boolean_mask(
-        and_masks(get_causal_mask_mod(), get_document_mask_mod(positions)), B, None, L, L
-    )
-    assert torch.equal(torchtitan_mask(positions), mask_by_loops(positions))
-    assert torch.equal(by_id, mask_by_loops(positions))
-
-
 @pytest.mark.parametrize("B", [1, 2, 3])
 def test_rows_of_one_token_documents_return_their_values(B):
     positions = torch.zeros(B, 5, dtype=torch.int64)
     q, k, v = (x.float() for x in draw_qkv(0, B, 5, 2, 2, 4, 4))
-    out = DocSDPA.Config().build()(q, k, v, attention_masks=torchtitan_mask(positions))
+    out = attend(q, k, v, positions)
     torch.testing.assert_close(out, v)
 
 
@@ -152,41 +138,24 @@ def test_attention_sinks_get_the_log_sum_exp(heads, kv_heads):
 def test_dense_path_and_sdpa_agree_in_bf16():
     positions = positions_of([[3, 1, 8]])
     q, k, v = (x.bfloat16() for x in draw_qkv(0, 1, 12, 4, 2, 8, 8))
-    attention, mask = DocSDPA.Config().build(), torchtitan_mask(positions)
-    sdpa = attention(q, k, v, attention_masks=mask, enable_gqa=True)
-    dense = attention(q, k, v, attention_masks=mask, enable_gqa=True, out_transform=lambda out, lse: out)
+    sdpa = attend(q, k, v, positions, enable_gqa=True)
+    dense = attend(q, k, v, positions, enable_gqa=True, out_transform=lambda out, lse: out)
     assert dense.dtype == torch.bfloat16
     torch.testing.assert_close(sdpa, dense, rtol=2e-2, atol=2e-2)
-
-
-def test_sliding_window_mask_is_honoured():
-    positions = positions_of([[5, 1, 10]])
-    mask = torchtitan_mask(positions, get_sliding_window_mask_mod(3))
-    assert torch.equal(mask, mask_by_loops(positions, window=3))
 
 
 def test_a_token_of_another_document_has_no_influence():
     positions = positions_of([[6, 6]])
     q, k, v = (x.float() for x in draw_qkv(0, 1, 12, 2, 2, 4, 4))
-    attention, mask = DocSDPA.Config().build(), torchtitan_mask(positions)
-    before = attention(q, k, v, attention_masks=mask)
+    before = attend(q, k, v, positions)
     k[:, :6] += 1.0
     v[:, :6] += 1.0
-    after = attention(q, k, v, attention_masks=mask)
+    after = attend(q, k, v, positions)
     assert torch.equal(before[:, 6:], after[:, 6:])
     assert not torch.equal(before[:, :6], after[:, :6])
-
-
-@pytest.mark.parametrize("mask", [None, torch.zeros(1, 1, 4, 4)])
-def test_missing_or_unfit_mask_is_refused_rather_than_ignored(mask):
-    q = torch.zeros(1, 4, 1, 2)
-    with pytest.raises(TypeError, match="install"):
-        DocSDPA.Config().build()(q, q, q, attention_masks=mask)
 
 
 def test_score_mod_is_refused():
     q = torch.zeros(1, 4, 1, 2)
     with pytest.raises(NotImplementedError, match="score_mod"):
-        DocSDPA.Config().build()(
-            q, q, q, attention_masks=torch.ones(1, 1, 4, 4, dtype=torch.bool), score_mod=lambda *a: a[0]
-        )
+        attend(q, q, q, positions_of([[4]]), score_mod=lambda *a: a[0])
