@@ -6,6 +6,7 @@ pool instead, so they have their exact size, and the outer step's result can be 
 
 import mmap
 import weakref
+from functools import partial
 from threading import Lock
 
 import torch
@@ -74,7 +75,8 @@ def _pin(block: buffer_pool.Block, device: torch.device) -> None:
             return
         block.madvise(mmap.MADV_DONTFORK)  # each worker of a data loader would get a copy of pinned pages
         module.check_error(module.cudart().cudaHostRegister(block.address, len(block), PORTABLE))
-        weakref.finalize(block, _unpin, block.address, device).atexit = False
+        # Once the block is unmapped, another thread can get its address, which the driver must not hold any more.
+        block.before_unmap = partial(_unpin, block.address, device)
         _pinned.add(block)
 
 

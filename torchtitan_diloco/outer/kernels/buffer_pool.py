@@ -5,8 +5,10 @@ freed.
 """
 
 import mmap
+import sys
 import weakref
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from threading import Lock
 
@@ -24,9 +26,18 @@ ROOMIEST = 1.25
 
 
 class Block(mmap.mmap):
-    """Anonymous memory that begins at ``address``."""
+    """Anonymous memory that begins at ``address``.
+
+    Attributes:
+        before_unmap: Called when the block is freed. A weak reference's callback would come after the unmapping.
+    """
 
     address: int
+    before_unmap: Callable[[], None] | None = None
+
+    def __del__(self) -> None:
+        if self.before_unmap and not sys.is_finalizing():
+            self.before_unmap()
 
 
 _blocks: weakref.WeakValueDictionary[int, Block] = weakref.WeakValueDictionary()
