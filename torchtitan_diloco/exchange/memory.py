@@ -193,6 +193,7 @@ class MemoryNet:
             self.at(BULK_TIMEOUT_S, lambda: self._give_up(me, bulk))
             return
         del self._bulks[meeting]
+        assert len({each.lane for each in arrived.values()}) == 1, "gloo would wait on different connections"
         for i, receiver in enumerate(bulk.members):
             parts = {member.island: b.sends[i].clone() for member, b in arrived.items()}
             fates = [

@@ -3,7 +3,7 @@
 from torchtitan_diloco import __version__
 from torchtitan_diloco.errors import OtherRelease
 
-PROTOCOL = 2
+PROTOCOL = 3
 """Raise this whenever a message, or the arithmetic of a slot, changes."""
 UNNUMBERED = 0
 """Stands for the releases up to 0.9.0, which send no number."""

@@ -104,7 +104,7 @@ class GlooDataPlane:
 
     Uses point-to-point messages, because gloo's all-gather sends the same volume with two extra copies.
 
-    Each fragment has its own lane, so slots can transfer concurrently. A lane is ``streams`` groups that carry messages
+    Open slots have different lanes, so they can transfer concurrently. A lane is ``streams`` groups that carry messages
     round-robin. The groups are reused while the epoch lasts, all its members participate and no slot on the lane has
     ``failed``; a slot that excludes members gets its own groups. The stages of an attempt share groups. All members apply
     the same rules. The lowest member serves the store. Prefixes are never reused, because of a race in gloo's rendezvous
@@ -172,17 +172,17 @@ class GlooDataPlane:
                 self._abandoned.discard(bulk.attempt)
         held = _Held(*bulk.attempt, groups)
         with self._lock:
-            self._through[bulk.fragment] = held
-            if self._latest[bulk.fragment] == bulk.attempt:  # otherwise a later attempt owns the lane
+            self._through[bulk.lane] = held
+            if self._latest[bulk.lane] == bulk.attempt:  # otherwise a later attempt owns the lane
                 if bulk.stage == "slices":
-                    self._between[bulk.fragment] = held
+                    self._between[bulk.lane] = held
                 elif bulk.whole:
-                    self._kept[bulk.fragment] = held
+                    self._kept[bulk.lane] = held
         return {m.island: part for m, part in zip(bulk.members, parts, strict=True)}
 
     def _begin(self, me: Member, bulk: Transfer, store: str) -> list[Any]:
         """The groups for a stage of an attempt."""
-        lane = bulk.fragment
+        lane = bulk.lane
         slot, epoch = bulk.attempt
         with self._lock:
             if bulk.stage == "merged":

@@ -40,6 +40,7 @@ class Announce:
     Attributes:
         serial: Orders the sender's announcements.
         floor: The sender will not attempt slots below it any more.
+        open_before: As in ``Offer``. Unlike ``floor``, it stays the same when the announcement is repeated.
     """
 
     epoch: str
@@ -47,6 +48,7 @@ class Announce:
     serial: int
     floor: int
     header: Header
+    open_before: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +130,7 @@ class Transfer:
     """Exchange parts among ``members``, then call ``bulk_done`` or ``bulk_failed`` exactly once.
 
     Attributes:
-        fragment: Has at most one transfer in progress.
+        lane: Names the connections to use. A lane has at most one transfer in progress; see `lane_of`.
         whole: Whether all members of the epoch participate.
         sends: One 1-D uint8 part per member, in member order. This island's own part stays local.
         sizes: Bytes expected from each member.
@@ -136,7 +138,7 @@ class Transfer:
 
     attempt: tuple[int, str]
     stage: Stage
-    fragment: int
+    lane: int
     members: tuple[Member, ...]
     whole: bool
     sends: tuple[torch.Tensor, ...]
@@ -173,6 +175,7 @@ class Offer:
     """An open slot and its current attempt. Only the thread that feeds ``SlotProtocol`` touches it.
 
     Attributes:
+        open_before: How many slots earlier the island's oldest open slot was, when it offered this one.
         serial: That of this attempt's ``Announce``.
         broken: The epochs of the current members in which the transfer failed.
         epoch: None while the slot waits for an epoch that it has not used yet.
@@ -183,12 +186,14 @@ class Offer:
     header: Header
     payload: torch.Tensor
     outer_step: OuterStep
+    open_before: int = 0
     serial: int = 0
     broken: set[str] = field(default_factory=set)
     phase: Phase = Phase.HEADERS
     epoch: Epoch | None = None
     waits: int = 0  # ticks without an epoch to attempt it under
     participants: ParticipantSet | None = None
+    lane: int = 0
     stage: Stage = "whole"
     division: Division | None = None  # of the result among the owners of slices, if they merge
     advance: OuterStepResult | None = None
@@ -216,6 +221,17 @@ class Offer:
         assert self.epoch is not None
         needed = self.participants.members if self.participants else self.epoch.islands()
         return [m for m in self.epoch.members if m != me and m.island in needed]
+
+
+def lane_of(fragment: int, open_before: int) -> int:
+    """Return a lane that no open slot uses. ``open_before`` is the largest that any member has announced.
+
+    Each lane costs connections and threads, and usually only two slots are open. So the fragments take turns on lanes 0
+    and 1, and use a lane of their own only while the turn's previous slot may be open.
+    """
+    # With an odd number of fragments, the slot before fragment 0 has the same turn.
+    is_turn_free = open_before <= min(fragment, 1)
+    return fragment % 2 if is_turn_free else 2 + fragment
 
 
 def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
@@ -271,7 +287,7 @@ def _transfer(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: 
     return Transfer(
         (offer.slot, offer.epoch.id),
         stage,
-        offer.header.fragment,
+        offer.lane,
         members,
         whole=members == offer.epoch.members,
         sends=tuple(sends),

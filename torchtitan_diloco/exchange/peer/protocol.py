@@ -31,6 +31,7 @@ from torchtitan_diloco.exchange.peer.messages import (
     Renew,
     Send,
     first_transfer,
+    lane_of,
     second_transfer,
 )
 from torchtitan_diloco.exchange.transport import Merge, Outcome
@@ -78,6 +79,7 @@ class SlotProtocol:
         self.offers[header.slot] = offer
         self.behind.discard(header.slot)
         self.floor = self._oldest(header.slot)
+        offer.open_before = header.slot - self.floor
         return self._announce(offer)
 
     def enter(self, epoch: Epoch) -> list[Effect]:
@@ -363,7 +365,7 @@ class SlotProtocol:
 
     def _announcement(self, offer: Offer) -> Announce:
         assert offer.epoch is not None
-        return Announce(offer.epoch.id, offer.slot, offer.serial, self.floor, offer.header)
+        return Announce(offer.epoch.id, offer.slot, offer.serial, self.floor, offer.header, offer.open_before)
 
     def _announce(self, offer: Offer, *, asks: bool = True) -> list[Effect]:
         """Begin an attempt under the current epoch. If the slot has used that epoch, wait for the next.
@@ -408,6 +410,7 @@ class SlotProtocol:
             is_idle = finite and not participants.skipped
             return self._fail(offer, IDLE if is_idle else NO_FINITE_DELTA)
         offer.participants = participants
+        offer.lane = lane_of(offer.header.fragment, max(heard[m].open_before for m in offer.epoch.members))
         offer.phase = Phase.BULK
         self.transferred.add(offer.slot)
         return [first_transfer(offer, self.me.island, self.merge)]
