@@ -275,17 +275,21 @@ TABLE = (
         lambda c: _has_no_own_partition(c) and streaming.should_stream(c),
         {
             "semi_sync.fragments": Derived(
-                "10, or half the shortest sync interval if that is less", streaming.fragments
+                "10, or half the shortest sync interval if that is less; 1 if all islands wait for a spool",
+                streaming.fragments,
             )
         },
         unless_zero="semi_sync.overlap",
     ),
     Defaults(
-        "Those models, with several fragments",
-        lambda c: c.semi_sync.fragment_count > 1 and streaming.should_stream(c),
+        "Those models, with several fragments or such a spool",
+        lambda c: (
+            (c.semi_sync.fragment_count > 1 or streaming.waits_for_spool(c)) and streaming.should_stream(c)
+        ),
         {
             "semi_sync.overlap": Derived(
-                "the steps between two slots plus 2, up to half the shortest sync interval", streaming.overlap
+                "the steps between two slots plus 2, up to half the shortest sync interval; that half with such a spool",
+                streaming.overlap,
             )
         },
     ),

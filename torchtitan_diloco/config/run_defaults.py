@@ -25,10 +25,17 @@ class RunDefaults(msgspec.Struct, frozen=True):
 
     Attributes:
         values: Dotted key -> JSON value. Empty if the trainer was not configured from a TOML file.
+        knows_spool: Whether the values were chosen for a spool, which the files of other sites may not show.
     """
 
     values: dict[str, Any] = msgspec.field(default_factory=dict)
     source: DefaultsSource = DefaultsSource.RELEASE
+    knows_spool: bool = False
+
+    @property
+    def precedence(self) -> tuple[DefaultsSource, bool]:
+        """Of two islands with different values, the one with the lower precedence yields."""
+        return self.source, self.knows_spool
 
     def as_begun(self) -> "RunDefaults":
         """Return these defaults as those of a run that has begun with them."""
@@ -41,9 +48,9 @@ class RunDefaults(msgspec.Struct, frozen=True):
     def abridged(self) -> "RunDefaults":
         """Return a short form for frequent messages, on which ``yields_to`` gives the same results."""
         digest = hashlib.sha256(msgspec.json.encode(self.values, order="sorted")).hexdigest()[:16]
-        return RunDefaults({"digest": digest} if self.values else {}, self.source)
+        return RunDefaults({"digest": digest} if self.values else {}, self.source, self.knows_spool)
 
     def yields_to(self, other: "RunDefaults") -> bool:
         """Return whether an island must read its file again with the ``other`` defaults, before it joins."""
         are_known = bool(self.values and other.values)
-        return are_known and self.source < other.source and self.values != other.values
+        return are_known and self.precedence < other.precedence and self.values != other.values

@@ -30,14 +30,31 @@ def should_stream(config: RunConfig) -> bool:
     return _shortest_interval(config) >= 2 * STEPS_PER_FRAGMENT and _rough_parameters(config) >= LARGE
 
 
+def waits_for_spool(config: RunConfig) -> bool:
+    """Return whether the file shows a site with a spool, whose mirror delays every slot of all islands.
+
+    That round trip often lasts ten steps or more, whatever the slot's size, so an interval should have only one.
+    """
+    if config.semi_sync.traits.hub_clock or not config.transport.traits.uses_hub:
+        return False
+    # A closed site gets its spool only at submission, but every site's file has the folder.
+    has_folder = config.transport.dir or any(table.settings.get("transport.dir") for table in config.islands)
+    return bool(has_folder or config.hub.mirrors or config.hub.spools)
+
+
 def fragments(config: RunConfig) -> int:
+    if waits_for_spool(config):
+        return 1
     return min(FRAGMENTS, _shortest_interval(config) // STEPS_PER_FRAGMENT)
 
 
 def overlap(config: RunConfig) -> int:
     """Cover the steps between two slots. On a link of twice the needed rate, an upload and a download take that long."""
+    longest = _shortest_interval(config) // 2
+    if waits_for_spool(config):
+        return longest
     between_slots = math.ceil(config.semi_sync.sync_every / config.semi_sync.fragment_count)
-    return min(between_slots + HOST_STEPS, _shortest_interval(config) // 2)
+    return min(between_slots + HOST_STEPS, longest)
 
 
 def _shortest_interval(config: RunConfig) -> int:

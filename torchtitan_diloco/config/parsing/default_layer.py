@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torchtitan_diloco.config import defaults
+from torchtitan_diloco.config import defaults, streaming
 from torchtitan_diloco.config.defaults import AUTO_KEYS, BEGAN_UNWEIGHTED, KEPT_IN_SOURCES, SOURCES
 from torchtitan_diloco.config.folders import follow_pin
 from torchtitan_diloco.config.parsing.expansion import expand_paths
@@ -89,6 +89,7 @@ class DefaultLayer:
         stored = known if known and known.values else self._find(is_new=known is not None)
         if stored.source is DefaultsSource.RUN:  # a hub or a peer passes them on as they were stored
             stored = RunDefaults(with_later_keys(stored.values), stored.source)
+        knows_spool = stored.knows_spool or self._suits_spool(stored)
         stored = RunDefaults(with_edition_of_file(stored.values, self._written_edition()), stored.source)
         of_edition = self._of_edition()
         today, _ = self._fill({})
@@ -108,7 +109,14 @@ class DefaultLayer:
         self._note_unused_edition(of_edition, stored.values)
         # For these keys, "auto" means the value that the run has, even if the file has set it so far.
         chosen = {key: get(self._run, key) for key in self._given[0].intersection(AUTO_KEYS)}
-        return RunDefaults(defaults.kept(values | chosen), stored.source)
+        return RunDefaults(defaults.kept(values | chosen), stored.source, knows_spool)
+
+    def _suits_spool(self, stored: RunDefaults) -> bool:
+        """Return whether the run has not begun, and a spool in this file decides how it streams."""
+        if stored.source is DefaultsSource.RUN or not streaming.waits_for_spool(self._run):
+            return False
+        _, configs = self._fill(stored.values)
+        return all(map(streaming.should_stream, configs))
 
     def _save_whole_model(self) -> None:
         """Drop a function's model-only last save, which is TorchTitan's default, unless a format is asked for as well."""

@@ -411,6 +411,6 @@ class Hub:
 
 
 def _leading_defaults(entries: Iterable[MemberEntry]) -> RunDefaults:
-    """Return the defaults with the highest source among these islands'."""
+    """Return the defaults with the highest precedence among these islands'."""
     known = [entry.defaults for entry in entries if entry.defaults.values]
-    return max(known, key=lambda defaults: defaults.source, default=RunDefaults())
+    return max(known, key=lambda defaults: defaults.precedence, default=RunDefaults())

@@ -75,9 +75,11 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str], suffix:
     mirror = mirror_of(config, island)
     transport, written = config.transport, {}
     remote, sites = mirror.remote if mirror else "", sites_of(config, run.path)
-    # Each site's checks ask for a spool's folder if any site is closed.
+    # Each site's checks ask for a spool's folder if any site is closed. It also tells the defaults about the mirrors.
     if not transport.dir and (
-        mirror or transport.traits.hub_files or any(kind_at(config, each) == SPOOL for each in sites.values())
+        config.hub.mirrors
+        or transport.traits.hub_files
+        or any(kind_at(config, each) == SPOOL for each in sites.values())
     ):
         transport.dir = written["dir"] = _mirrored_folder(remote) if _is_rsync(remote) else SPOOL + suffix
         if not transport.dir:
