@@ -221,8 +221,8 @@ def test_the_fingerprint_covers_the_code_that_builds_summaries() -> None:
     matches = {pattern: set(package.glob(pattern)) for pattern in island_log._SOURCES}
     assert [pattern for pattern, files in matches.items() if not files] == []
     covered = set().union(*matches.values())
-    # These give only the defaults of reports and the text of a hub's alerts, which no stored summary has.
-    unrelated = {package / "config/schema/monitoring.py", package / "util/units.py"}
+    # This gives only the defaults of reports, which no stored summary has.
+    unrelated = {package / "config/schema/monitoring.py"}
     assert imported_files(package / "observe/summary/builder.py", package) - covered == unrelated
 
 

@@ -357,7 +357,7 @@ class SummaryBuilder(Struct):
         self._delay.add(event, t, summary)
         traits = method_traits(summary.method)
         if traits.shared_anchor and not traits.hub_clock:
-            self._stalls.add(event, t, summary.fragments)
+            self._stalls.add(event, t, summary)
             summary.stride = event.stride or 0.0
         totals.rounds += 1
         totals.participants += len(event.participants)
@@ -503,7 +503,7 @@ class SummaryBuilder(Struct):
         summary.last_step = event.last_step
         summary.weighting = event.weighting
         self._delay.start(event)
-        self._stalls = StallMeter(self.island)
+        self._stalls = StallMeter(self.island, event)
         self._joined, self._stepped_t, self._booked_s = False, None, 0.0
         self._async_checkpoint = event.async_checkpoint
 

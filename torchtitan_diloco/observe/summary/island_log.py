@@ -43,6 +43,8 @@ _SOURCES = (
     "store/migrations/records.py",
     "store/scores.py",
     "util/durations.py",
+    "util/phases.py",
+    "util/units.py",
 )
 """The code that builds summaries, as patterns within the package."""
 

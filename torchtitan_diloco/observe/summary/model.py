@@ -279,6 +279,7 @@ class Summary(Struct):
         stride: The run's steps per step of the island with ``semi_sync.keep_pace``, and otherwise 0.
         lasting_stall: A finding with the cause and the remedy, if the island keeps waiting for its slots.
         sync_delay_s: The median time from sending a fragment to applying its result, over the island's recent merges.
+        sync_phases_s: The median time of each phase of its latest job's recent syncs; see `sync_phases.usual_phases`.
         sync_period_s: The median time between two recent merges of the same fragment.
         run_steps, last_step: The run's ``training.steps``, and the island's own step at that end. None with a token
             budget, and before 0.6.0.
@@ -381,6 +382,7 @@ class Summary(Struct):
     losses_as_trained: dict[int, float] = {}
     source_names: list[str] = []
     source_losses: Series[SourceLosses] = field(default_factory=Series)
+    sync_phases_s: dict[str, float] = {}
 
     @property
     def begun_stages(self) -> list[Stage]:

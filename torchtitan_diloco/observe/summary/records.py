@@ -86,6 +86,9 @@ class Mixture(Record):
     weights: dict[str, Annotated[float, msgspec.Meta(ge=0)]] = {}
 
 
+_ByGateway = Annotated[tuple[Annotated[float, msgspec.Meta(ge=0)], ...], msgspec.Meta(min_length=1)]
+
+
 class Round(Record):
     round: int
     method: str = ""
@@ -105,6 +108,7 @@ class Round(Record):
     exchange_s: float | None = None
     late_s: tuple[tuple[int, float], ...] = ()
     stride: float | None = None
+    phase_s: dict[str, _ByGateway] = {}
 
 
 class Outlier(Record):

@@ -8,6 +8,7 @@ from msgspec import Struct
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary import records
 from torchtitan_diloco.observe.summary.model import RECENT, Summary
+from torchtitan_diloco.observe.summary.sync_phases import describe_limit, has_phases, usual_phases
 from torchtitan_diloco.util.durations import usual_s
 
 STALL_WINDOW_S = 10.0
@@ -15,44 +16,53 @@ STALL_WINDOW_S = 10.0
 STALL_WINDOWS = 3
 STALL_SHARE = 0.25
 """A stall lasts if it takes this share of each of the latest windows. A join or an outage affects only one or two."""
+SYNC_STALL_SHARE = 0.05
+"""The same for a stall in the phases of a sync, which an overlap should hide completely."""
 
 
 class StallMeter(Struct):
     """Finds a lasting stall, and its cause, in the slots of one incarnation."""
 
     island: int
+    start: records.Start | None = None
     finding: str = ""
     _shares: list[float] = []
     _began: float | None = None
     _window: list[records.Round] = []
 
-    def add(self, event: records.Round, t: float, fragments: int) -> None:
+    def add(self, event: records.Round, t: float, summary: Summary) -> None:
         """Count a slot that ended at ``t``."""
         if self._began is None:
             self._began = t
             return
         self._window.append(event)
-        if len(self._window) < fragments or t - self._began < STALL_WINDOW_S:
+        if len(self._window) < summary.fragments or t - self._began < STALL_WINDOW_S:
             return
         stall_s = sum(each.stall_s or 0.0 for each in self._window)
         self._shares.append(min(1.0, stall_s / (t - self._began)))
         del self._shares[:-STALL_WINDOWS]
         self.finding = ""
-        if len(self._shares) == STALL_WINDOWS and min(self._shares) >= STALL_SHARE:
-            self.finding = (
-                f"island {self.island} waits for {self._shares[-1]:.0%} of its time, {self._cause(stall_s)}"
-            )
+        if len(self._shares) == STALL_WINDOWS and (cause := self._cause(stall_s, summary.step_s)):
+            self.finding = f"island {self.island} waits for {self._shares[-1]:.0%} of its time, {cause}"
         self._began = t
         self._window = []
 
-    def _cause(self, stall_s: float) -> str:
-        """Name the cause of the window's stall, and the remedy."""
+    def _cause(self, stall_s: float, step_s: float) -> str:
+        """Name the cause of the window's stall, and the remedy; "" if the stall is too short to matter."""
+        share = min(self._shares)
+        if share < SYNC_STALL_SHARE:
+            return ""
         late: Counter[int] = Counter()
         for event in self._window:
             late.update(dict(event.late_s))
         island, late_s = max(late.items(), key=lambda item: item[1], default=(0, 0))
         stride = self._window[-1].stride
-        if late_s < stall_s / 2:
+        is_in_sync = late_s < stall_s / 2
+        if is_in_sync and self.start and (limit := describe_limit(self._window, self.start, step_s)):
+            return limit
+        if share < STALL_SHARE:
+            return ""
+        if is_in_sync:
             return (
                 "mostly for transfers and merges; `torchtitan-diloco plan` recommends an overlap and a codec"
             )
@@ -73,7 +83,7 @@ class StallMeter(Struct):
 
 
 class DelayMeter(Struct):
-    """Measures the delay from sending a fragment to applying its result, and the sync interval to compare it with.
+    """Measures the delay from sending a fragment to applying its result, its phases, and the sync interval.
 
     It keeps the times of the last ``RECENT`` merges. Medians leave out a merge that waited through an outage.
     """
@@ -83,11 +93,13 @@ class DelayMeter(Struct):
     _merged_t: dict[int, float] = {}  # by fragment
     _delays: list[float] = []
     _periods: list[float] = []
+    _timed: list[records.Round] = []
 
     def start(self, event: records.Start) -> None:
         """Begin an incarnation. The time since the previous one is no sync interval."""
         self._overlap = event.overlap
         self._merged_t.clear()
+        self._timed.clear()  # the job may have other nodes
 
     def add(self, event: records.Round, t: float, summary: Summary) -> None:
         """Count a committed slot that the island applied at ``t``."""
@@ -101,11 +113,14 @@ class DelayMeter(Struct):
             # Without the hub's clock, a result that arrives early waits for the end of the overlap.
             overlap_s = 0.0 if traits.hub_clock else self._overlap * summary.step_s
             self._delays.append(max(event.exchange_s, overlap_s))
-        del self._periods[:-RECENT], self._delays[:-RECENT]
+        if has_phases(event):
+            self._timed.append(event)
+        del self._periods[:-RECENT], self._delays[:-RECENT], self._timed[:-RECENT]
 
     def update(self, summary: Summary) -> None:
         summary.sync_delay_s = usual_s(self._delays) if self._delays else None
         summary.sync_period_s = usual_s(self._periods) if self._periods else None
+        summary.sync_phases_s = usual_phases(self._timed)
 
 
 class NodeMeter(Struct):

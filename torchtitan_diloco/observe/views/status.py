@@ -158,6 +158,7 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "tokens_per_s": tokens_per_s(report),
         "mfu": summary.mfu if has_speed(report) else None,
         "delay_s": summary.sync_delay_s,
+        "phase_s": summary.sync_phases_s,
         "delay_share": summary.delay_share(),
         "stall_share": summary.stall_share(),
         "checkpoint_step": summary.checkpoint_step,
