@@ -75,7 +75,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
             logger.warning("%s", warning)
         placement = held_out_placement(config)
         if config.data.held_out:
-            shared[HELD_OUT_FROM] = placement
+            shared[HELD_OUT_FROM] = placement.where
         shared |= described_corpora(config, corpora)
         replaced["dataloader"] = CorpusDataLoader.Config(
             sources=config.data.sources,
@@ -87,6 +87,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
             budget=config.training.tokens or 0,
             held_out=config.data.held_out,
             held_out_from=placement,
+            origin_positions=config.data.origin_positions or {},
             known=corpora,
             island_id=config.island.id,
             num_islands=config.semi_sync.num_islands,

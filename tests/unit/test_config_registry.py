@@ -75,5 +75,5 @@ def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples
     resolved = load_config(config_registry.CONFIGS / "quickstart.toml")
     stored = RunDefaults(at_site(resolved.config, tmp_path), DefaultsSource.RUN)
     config = flagged._final(load_again(resolved, stored))
-    assert config.dataloader.held_out_from == config.recorded_settings["data"]["held_out_from"] == "end"
+    assert config.dataloader.held_out_from.where == config.recorded_settings["data"]["held_out_from"] == "end"
     assert config.agreement[HELD_OUT_FROM] == "end"

@@ -15,10 +15,12 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
+from torchtitan_diloco.config.origin_data import origin_defaults
 from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.fields import put
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.commit_marker import complete_checkpoints
 from torchtitan_diloco.store.folder import RunPaths, StepPaths, island_name, island_of
 from torchtitan_diloco.store.hub_state import stored_terms
@@ -149,8 +151,13 @@ def _of_replayed_run(config: RunConfig) -> Values:
 def _of_origin(config: RunConfig) -> Values:
     if not config.checkpoint.initial_load_path:
         return {}
-    values = _in_folder(config, Path(config.checkpoint.initial_load_path))
+    folder = Path(config.checkpoint.initial_load_path)
+    values = _in_folder(config, folder)
     for key in ("training.chat_encoding", "data.mixing"):  # a branch may take the better ones
         values.pop(key, None)
     prefixes = _OF_WEIGHTS if config.checkpoint.initial_load_model_only else _OF_TRAINING
-    return {key: value for key, value in values.items() if key.startswith(prefixes)}
+    inherited = {key: value for key, value in values.items() if key.startswith(prefixes)}
+    if inherited:
+        with suppress(*_UNREADABLE):
+            inherited |= origin_defaults(config, BranchPoint.read(folder))
+    return inherited

@@ -97,6 +97,10 @@ class Manifest:
         ]
         return hashlib.sha256(json.dumps(record, sort_keys=True).encode()).hexdigest()
 
+    def row_length(self, seq_len: int) -> int:
+        """Return the length of the rows from which sequences of ``seq_len`` are read: its own, if they can be joined."""
+        return self.seq_len if self.seq_len and seq_len % self.seq_len == 0 else seq_len
+
     def to_json(self) -> str:
         """Text of manifest.json; the same for equal manifests."""
         record = msgspec.to_builtins(self) | {"digest": self.digest}

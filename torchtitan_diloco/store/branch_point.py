@@ -3,6 +3,7 @@
 import json
 import os
 import warnings
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -11,7 +12,7 @@ from typing import Any
 
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
-from torchtitan_diloco.outer.description import amendments_of
+from torchtitan_diloco.outer.description import amendments_of, leases_of
 from torchtitan_diloco.outer.history.amendments import (
     LR_SCALE,
     WEIGHTS,
@@ -24,6 +25,7 @@ from torchtitan_diloco.outer.history.in_effect import settings_in_effect
 from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
 from torchtitan_diloco.outer.history.sources import run_names
 from torchtitan_diloco.outer.history.stages import Plan, due_stages
+from torchtitan_diloco.outer.samples.assignment import split
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.spec import MANIFEST
 from torchtitan_diloco.store import milestones
@@ -231,6 +233,17 @@ class BranchPoint:
         if "outer" in description:
             return run_positions(description["outer"]), order
         return dict(description.get("positions", own)), order
+
+    def samples_read(self) -> dict[str, int]:
+        """Count the merged samples of each source over all epochs, by its name in the run."""
+        streams, _ = self.positions() or ({}, {})
+        counts = Counter[str]()
+        for name, position in streams.items():
+            counts[split(name)[0]] += position
+        # The positions also pass over the unread samples between leases.
+        table = leases_of(self.stored.description.get("outer", {}))
+        pools = table.pools if table else {}
+        return dict(counts) | {source: pool.count_consumed() for source, pool in pools.items()}
 
     def warnings(self) -> Iterator[str]:
         """Yield the ways in which this state is not the run's global one."""

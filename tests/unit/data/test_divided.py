@@ -23,7 +23,7 @@ from torchtitan_diloco.data.divided.index import INDEX, SHARDS, Division, File, 
 from torchtitan_diloco.data.preparing import writer
 from torchtitan_diloco.data.reading.branches import SampleOrder, carry_over, source_entry
 from torchtitan_diloco.data.reading.held_out import split
-from torchtitan_diloco.data.reading.samples import open_samples
+from torchtitan_diloco.data.reading.samples import Placement, open_samples
 from torchtitan_diloco.data.reading.streams import Part, Picks, Source, ids_of
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.check import findings
@@ -100,7 +100,9 @@ def test_a_share_is_a_random_sample_of_a_sorted_corpus():
 def test_sites_agree_on_the_corpus_and_together_train_once_on_all_but_the_held_out_text(tokens, tmp_path):
     shards, held_out, identities = {}, set(), set()
     for share in ("0-59", "40-99"):
-        training, held = split(opened(copy_share(tokens, share, tmp_path / share), share), 0.01, "blocks")
+        training, held = split(
+            opened(copy_share(tokens, share, tmp_path / share), share), 0.01, Placement("blocks")
+        )
         own = first_epoch(training)
         assert own.keys() - shards.keys() and len(own) < 0.75 * SHARDS
         assert all(own[shard] == shards[shard] for shard in own.keys() & shards.keys())

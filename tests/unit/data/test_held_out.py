@@ -12,6 +12,7 @@ from torchtitan_diloco.config.stages import names_of_paths
 from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
+from torchtitan_diloco.data.reading.samples import Placement
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.workflows.check import findings
 
@@ -68,7 +69,7 @@ def test_a_partial_pass_samples_all_sources_whatever_the_batch_size() -> None:
 @pytest.mark.parametrize(
     ("validation", "expected"),
     [
-        (ValidationConfig(), HeldOutSet(sources=SOURCES, share=0.1, placement="blocks")),
+        (ValidationConfig(), HeldOutSet(sources=SOURCES, share=0.1, placement=Placement("blocks"))),
         (ValidationConfig(dataset_path="valid.bin"), HeldOutSet(corpus="valid.bin")),
         (ValidationConfig(dataset_path="allenai/c4"), None),
         (ValidationConfig(dataset="c4_test"), None),

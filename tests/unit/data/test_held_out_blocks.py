@@ -6,6 +6,7 @@ import pytest
 from tests.helpers.hub_requests import Talker, a_hub, a_run, commit
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.held_out import split
+from torchtitan_diloco.data.reading.samples import Placement
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.spec import HELD_OUT_FROM
@@ -35,7 +36,7 @@ def everything(part) -> list[int]:
 @pytest.mark.parametrize("size", [2, 3, 17, 256, 1000, 5003])
 @pytest.mark.parametrize("share", [1e-6, 0.05, 0.5, 0.7])
 def test_every_sequence_is_in_exactly_one_part(size, share):
-    training, held = split(Numbers(size), share, "blocks")
+    training, held = split(Numbers(size), share, Placement("blocks"))
     assert sorted(everything(training) + everything(held)) == list(range(size))
     earlier = split(Numbers(size), share)
     assert len(held) == len(earlier[1])
@@ -43,14 +44,14 @@ def test_every_sequence_is_in_exactly_one_part(size, share):
 
 
 def test_the_blocks_never_move():
-    training, held = split(Numbers(100), 0.04, "blocks")
+    training, held = split(Numbers(100), 0.04, Placement("blocks"))
     assert everything(held) == [12, 37, 62, 87]
     assert training.digest.startswith("df599dd0299f")
 
 
 def test_every_part_of_a_huge_source_has_its_share():
     size = 5 * 10**9
-    held = np.array(everything(split(Numbers(size), 1e-5, "blocks")[1]))
+    held = np.array(everything(split(Numbers(size), 1e-5, Placement("blocks"))[1]))
     assert np.bincount(held * 8 // size).tolist() == [6250] * 8
 
 

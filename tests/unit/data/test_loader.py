@@ -14,7 +14,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.data.reading.streams import permute
+from torchtitan_diloco.data.reading.permutation import permute
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.samples.assignment import share_of
 from torchtitan_diloco.titan.api import BaseDataLoader

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchtitan_diloco.data.reading.streams import permute, round_keys
+from torchtitan_diloco.data.reading.permutation import permute, round_keys
 
 GOLDEN_KEYS = [6235967106033911276, 4964577235801436555]
 GOLDEN_20 = [1, 18, 2, 11, 6, 3, 8, 4, 19, 9, 7, 15]

@@ -30,6 +30,7 @@ from torchtitan_diloco.config.schema.ranges import (
     POSITIVE,
     SBATCH_OPTIONS,
     SECONDS,
+    SHARD_POSITIONS,
     SHARD_RANGES,
     SHELL_LINES,
     SLURM_TIME,
@@ -152,6 +153,14 @@ class DataConfig:
     """Share of each source that is never trained on. [validation] and `eval` measure the loss on it."""
     held_out_from: Annotated[Literal["auto", "blocks", "end"], RunWide(OF_THE_RUN)] = "blocks"
     """Where that share is: in evenly spaced "blocks", or at the source's "end". "auto" = the default."""
+    origin_seq_len: Annotated[int | None, AT_LEAST_1, Agreed("no island may train on the held-out data")] = (
+        None
+    )
+    """Leave this out. A branch with another `training.seq_len` takes its origin's length from there, and holds out the same
+    text."""
+    origin_positions: Annotated[dict[str, float] | None, SHARD_POSITIONS, RunWide(OF_THE_RUN)] = None
+    """Leave this out. Such a branch takes the origin's positions in the sources' shards from there, and reads the sequences
+    with the most unread text first."""
     share: Annotated[str, CORPUS_SHARE] = ""
     """The percentiles of each `divided` source that this island's site stores, for instance "0-40". Set it in the
     [[islands]] tables."""

@@ -79,6 +79,11 @@ def registered(setting: str) -> Range:
     )
 
 
+def _is_shard_range(key: str) -> bool:
+    found = re.fullmatch(r"\w+/([0-9]{1,6})-([0-9]{1,6})", key)
+    return found is not None and int(found[1]) <= int(found[2])
+
+
 def _is_pattern(text: str) -> bool:
     try:
         re.compile(text)
@@ -191,6 +196,10 @@ SBATCH_OPTIONS = Range(
 )
 PATTERN = Range(_is_pattern, "a regular expression")
 SHARD_RANGES = Range(lambda v: not v or bool(shards(v)), 'ranges of shards such as "0-31,40", or "" for all')
+SHARD_POSITIONS = Range(
+    lambda v: all(_is_shard_range(key) and 0 <= position <= 1e15 for key, position in v.items()),
+    'positions by keys such as "SOURCE/0-63"',
+)
 HUB_REPOSITORY = Range(
     lambda v: bool(re.fullmatch(r"(\w[\w.-]*/[\w.-]+(@\S+)?)?", v)), "OWNER/NAME or OWNER/NAME@REVISION"
 )

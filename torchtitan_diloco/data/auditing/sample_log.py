@@ -17,8 +17,9 @@ import numpy.typing as npt
 
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.reading.held_out import split
-from torchtitan_diloco.data.reading.samples import Placement, open_samples
+from torchtitan_diloco.data.reading.samples import Placement, Where, open_samples
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Part, Picks, Source, ids_of
+from torchtitan_diloco.data.reading.unread_first import UnreadFirst
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.folder import IslandPaths
 from torchtitan_diloco.util.files import Lines
@@ -39,6 +40,7 @@ class LoggedSource(msgspec.Struct):
     parts: tuple[Part, ...]
     seq_len: int | None = None
     """``data.sources.seq_len``."""
+    unread_first: tuple[UnreadFirst, ...] = ()
 
     @classmethod
     def of(cls, name: str, table: DataSource, source: Source) -> "LoggedSource":
@@ -53,11 +55,17 @@ class LoggedSource(msgspec.Struct):
             source.seed,
             source.parts,
             table.seq_len,
+            source.unread_first,
         )
 
     def as_source(self) -> Source:
         return Source(
-            name=self.digest, samples=self.samples, shards=self.shards, seed=self.seed, parts=self.parts
+            name=self.digest,
+            samples=self.samples,
+            shards=self.shards,
+            seed=self.seed,
+            parts=self.parts,
+            unread_first=self.unread_first,
         )
 
 
@@ -68,7 +76,8 @@ class Job(msgspec.Struct, tag_field="kind", tag="job", kw_only=True):
     tokenizer: str
     seq_len: int
     held_out: float
-    held_out_from: Placement
+    held_out_from: Where
+    origin_seq_len: int | None = None
     ranks: int
     rows: int
 
@@ -142,7 +151,7 @@ def read_samples(job: Job, step: Step, tokenizer: str) -> list[Sample]:
         source = job.sources[index]
         table = DataSource(path=source.path, share=source.share, seq_len=source.seq_len)
         whole = open_samples(table, tokenizer, job.seq_len)
-        samples, _ = split(whole, job.held_out, job.held_out_from)
+        samples, _ = split(whole, job.held_out, Placement(job.held_out_from, job.origin_seq_len))
         if samples.digest[:NAME_LENGTH] != source.digest:
             raise UserError(
                 f"{source.path} has changed since step {step.step}; restore the files that the run has read"

@@ -211,6 +211,10 @@ class DividedCorpus:
         part = np.searchsorted(self._firsts, ids, side="right") - 1
         return read_mixed(list(self.parts.values()), part, ids - self._firsts[part])
 
+    def scaled(self, common: int) -> int:
+        """Estimate a quantity of the whole corpus from that of its common part."""
+        return self._division.scaled(common)
+
     def require_held_out(self, count: int) -> None:
         """Raise UserError unless the common part can spare so many sequences, and still fill its shards."""
         most = len(self.parts[COMMON]) // 2

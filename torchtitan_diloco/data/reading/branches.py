@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from itertools import chain
+from itertools import accumulate, chain, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +21,14 @@ from torchtitan_diloco.config.branches import (
 )
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stages import stage_names
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import run_name, split
+from torchtitan_diloco.data.reading.origin_order import OriginOrder
 from torchtitan_diloco.data.reading.samples import (
     Identities,
-    held_out_placement,
+    StandIn,
     is_verified,
     origin_settings,
     recorded_placement,
@@ -34,7 +36,7 @@ from torchtitan_diloco.data.reading.samples import (
     saved_settings,
     spare_sources,
 )
-from torchtitan_diloco.data.reading.source_weights import estimated_weights, plan_of
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, plan_of, training_sequences
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, shard_size
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
@@ -55,7 +57,7 @@ class SampleOrder:
 
     Attributes:
         sources: Name -> ``path``, ``samples`` and ``text`` (see `text_identity`), and the ``shards`` of a divided
-            corpus. Empty if they were not recorded.
+            corpus. Empty if they were not recorded. See `source_entry` for ``unread_first``.
     """
 
     seed: int
@@ -63,10 +65,14 @@ class SampleOrder:
     sources: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
-def source_entry(path: str, samples: int) -> dict[str, Any]:
-    """Return an entry of ``SampleOrder.sources``."""
-    own_shards = {"shards": SHARDS} if is_divided(path) else {}
-    return {"path": path, "samples": samples, "text": text_identity(path), **own_shards}
+def source_entry(path: str, samples: int, *, is_unread_first: bool = False) -> dict[str, Any]:
+    """Return an entry of ``SampleOrder.sources``. ``is_unread_first`` says that the source has an `UnreadFirst` order."""
+    entry = {"path": path, "samples": samples, "text": text_identity(path)}
+    if is_divided(path):
+        entry["shards"] = SHARDS
+    if is_unread_first:
+        entry["unread_first"] = True
+    return entry
 
 
 def text_identity(path: str) -> str:
@@ -117,26 +123,9 @@ def carry_over(
             if old.shards != new.shards:
                 carried |= _positions(name, _frontier(read[name], samples, old.shards), samples, new.shards)
         elif (before := former.get(name, "")) in read:
-            epochs = sum(read[before].values()) / old.sources[before]["samples"]
-            carried |= _positions(name, round(epochs * samples), samples, source.get("shards", new.shards))
-            start = f"{source['path']} continues after {epochs:.3g} epochs, but"
-            if source["text"] == old.sources[before]["text"] and samples != old.sources[before]["samples"]:
-                warnings.append(
-                    Finding(
-                        f"{start} with another training.seq_len or data.held_out its sequences are reshuffled: about "
-                        f"{min(epochs, 1):.0%} of their text has been trained on",
-                        "keep both settings to avoid that",
-                    )
-                )
-            else:
-                warnings.append(
-                    Finding(
-                        f"{start} its files or its held-out blocks have changed, so it is reshuffled: about "
-                        f"{min(epochs, 1):.0%} of the text that it still has, held-out samples included, has been trained "
-                        "on (docs/guides/data.md#change-the-data-of-a-run)",
-                        "keep the run's files and data.held_out to avoid that",
-                    )
-                )
+            carried |= _at_same_epochs(name, source, read[before], old.sources[before], new.shards)
+            if not source.get("unread_first"):
+                warnings.append(_reshuffled(source, old.sources[before], sum(read[before].values())))
         elif name not in former and gone & old.sources.keys():
             paths = ", ".join(sorted(old.sources[each]["path"] for each in gone & old.sources.keys()))
             warnings.append(
@@ -155,6 +144,37 @@ def carry_over(
                 )
             )
     return carried, warnings
+
+
+def _at_same_epochs(
+    name: str, source: Mapping[str, Any], read: Mapping[int, int], before: Mapping[str, Any], shards: int
+) -> dict[str, int]:
+    """Return the stream positions at which a source has had the epochs that it had ``before`` it was cut anew."""
+    ratio = source["samples"] / before["samples"]
+    if "shards" not in source or not source.get("unread_first"):
+        place = round(ratio * sum(read.values()))
+        return _positions(name, place, source["samples"], source.get("shards", shards))
+    # Each site has read its parts of a divided corpus at its own pace. Rounding the running sum keeps the total.
+    totals = accumulate((read.get(shard, 0) for shard in range(source["shards"])), initial=0)
+    steps = pairwise(round(ratio * total) for total in totals)
+    return {stream(name, shard): end - begin for shard, (begin, end) in enumerate(steps)}
+
+
+def _reshuffled(source: Mapping[str, Any], before: Mapping[str, Any], samples_read: int) -> Finding:
+    epochs = samples_read / before["samples"]
+    start = f"{source['path']} continues after {epochs:.3g} epochs, but"
+    if source["text"] == before["text"] and source["samples"] != before["samples"]:
+        return Finding(
+            f"{start} it is prepared anew or has another data.held_out, so its sequences are reshuffled: about "
+            f"{min(epochs, 1):.0%} of their text has been trained on",
+            "to avoid that, keep data.held_out, and give the source the run's corpus and its seq_len",
+        )
+    return Finding(
+        f"{start} its files or its held-out blocks have changed, so it is reshuffled: about {min(epochs, 1):.0%} of the "
+        "text that it still has, held-out samples included, has been trained on "
+        "(docs/guides/data.md#change-the-data-of-a-run)",
+        "keep the run's files and data.held_out to avoid that",
+    )
 
 
 def _frontier(positions: Mapping[int, int], samples: int, shards: int) -> int:
@@ -186,7 +206,9 @@ def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tupl
             "use other data to avoid repeats",
         )
         return {}, [warning] if keep else []
-    positions, warnings = carry_over(stored[0], SampleOrder(**stored[1]), order)
+    old = SampleOrder(**stored[1])
+    paths = [source["path"] for source in order.sources.values()]
+    positions, warnings = carry_over(stored[0], replace(old, sources=_origin_sources(point, paths)), order)
     if keep:
         return positions, warnings
     repeated = [s["path"] for name, s in order.sources.items() if any(n.startswith(name) for n in positions)]
@@ -195,6 +217,51 @@ def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tupl
         "set checkpoint.initial_load_model_only = false to continue from the earlier run's data position",
     )
     return {}, [warning] if repeated else []
+
+
+def _origin_sources(point: BranchPoint, paths: Sequence[str]) -> Sources:
+    """Return the origin's ``SampleOrder.sources``. A hub's milestone has them only in the model record of one site.
+
+    A source there gets the one among the branch's ``paths`` that ends in the same name.
+    """
+    _, order = point.positions() or ({}, {})
+    if listed := order.get("sources"):
+        return dict(listed)
+    settings = point.settings()
+    own_paths = {other: path for path, other in _recorded_paths(point, paths, by_place=False).items()}
+    sources = {}
+    for path, identity in settings.get(CORPORA, {}).items():
+        if identity["digest"]:
+            share = settings["data"]["held_out"]
+            sources[run_name(identity, share, recorded_placement(settings))] = {
+                "path": own_paths.get(path, path),
+                "samples": training_sequences(identity["sequences"], share),
+                "text": "",
+            }
+    return sources
+
+
+def tokens_read(point: BranchPoint, config: RunConfig) -> dict[str, int]:
+    """Return the tokens that a branch's origin has merged of each source, by the names in the branch's stages.
+
+    They include those of the origin's own origins, at any sequence length. A source that the origin has not read is left
+    out. The corpora need not be on this machine. Raises UserError if the origin is damaged.
+    """
+    settings = point.settings()
+    paths = config.data.paths
+    if not (paths and settings.get(CORPORA)):
+        return {}
+    ready = _ready_entries(config)
+    former = former_names(_origin_sources(point, paths), ready)
+    # Another site's list may have other names for the corpora, but a list of another length has other corpora.
+    names = recorded_names(point, paths, by_place=len(paths) == len(settings[CORPORA]))
+    names |= {entry["path"]: former.get(name, name) for name, entry in ready.items()}
+    samples = point.samples_read()
+    return {
+        stage_name: samples[names[path]] * settings["training"]["seq_len"]
+        for stage_name, path in zip(stage_names(config.data.sources), paths, strict=True)
+        if samples.get(names.get(path, ""))
+    }
 
 
 def branch_leases(point: BranchPoint, order: SampleOrder) -> Leases | None:
@@ -286,52 +353,67 @@ def inherited_weights(config: RunConfig, point: BranchPoint) -> dict[str, float]
     return {entry["path"]: weights[name] for name, entry in sources.items() if name in weights}
 
 
-def recorded_corpora(point: BranchPoint, paths: Sequence[str]) -> dict[str, Mapping[str, Any]]:
-    """Return the identity in the origin's model record of each of a file's sources that the record has, by ``paths``.
-
-    The record has the paths of one site, after their expansion. A source is found by its path, or else by the last name
-    in that, or else by its place in the list.
-    """
+def recorded_corpora(
+    point: BranchPoint, paths: Sequence[str], *, by_place: bool = True
+) -> dict[str, Mapping[str, Any]]:
+    """Return the identity in the origin's model record of each of a file's sources that the record has, by ``paths``."""
     recorded: Identities = point.settings().get(CORPORA, {})
-    places = {path: place for listed in (recorded, paths) for place, path in enumerate(listed)}
-    keys: tuple[Callable[[str], object], ...] = (str, os.path.basename, places.get)
-    found: dict[str, str] = {}
-    for key in keys:
-        free = [path for path in recorded if path not in found.values()]
-        for path in (each for each in paths if each not in found):
-            if len(matches := [other for other in free if key(other) == key(path)]) == 1:
-                found[path] = matches[0]
-                free.remove(matches[0])
+    found = _recorded_paths(point, paths, by_place=by_place)
     return {path: recorded[other] for path, other in found.items() if recorded[other]["digest"]}
 
 
-def recorded_names(point: BranchPoint, paths: Sequence[str]) -> dict[str, str]:
+def _recorded_paths(point: BranchPoint, paths: Sequence[str], *, by_place: bool) -> dict[str, str]:
+    """Map a file's ``paths`` to those in the origin's model record, which are one site's, after their expansion.
+
+    A source is found by its path, or else by the last name in that, or else ``by_place`` in the list.
+    """
+    recorded: Identities = point.settings().get(CORPORA, {})
+    keys: list[Callable[[str], object]] = [str, os.path.basename]
+    if by_place:
+        keys.append({path: place for listed in (recorded, paths) for place, path in enumerate(listed)}.get)
+    found: dict[str, str] = {}
+    for key in keys:
+        taken = set(found.values())
+        free = defaultdict(list)
+        for other in (each for each in recorded if each not in taken):
+            free[key(other)].append(other)
+        for path in (each for each in paths if each not in found):
+            if len(free[key(path)]) == 1:
+                found[path] = free[key(path)].pop()
+    return found
+
+
+def recorded_names(point: BranchPoint, paths: Sequence[str], *, by_place: bool = True) -> dict[str, str]:
     """Return the name in streams and amendments of each of the `recorded_corpora`."""
     settings = point.settings()
     return {
         path: run_name(identity, settings["data"]["held_out"], recorded_placement(settings))
-        for path, identity in recorded_corpora(point, paths).items()
+        for path, identity in recorded_corpora(point, paths, by_place=by_place).items()
     }
 
 
 def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
-    """Describe the sources that are verified on this machine, by name. The island checks the others."""
-    sources = {}
-    placement = held_out_placement(config)
+    """Like `_ready_entries`, with the `source_settings` of each."""
+    weighted = zip(config.data.sources, estimated_weights(config), strict=True)
+    settings = {source.path: source_settings(source, weight) for source, weight in weighted}
+    return {name: entry | settings[entry["path"]] for name, entry in _ready_entries(config).items()}
+
+
+def _ready_entries(config: RunConfig) -> dict[str, dict[str, Any]]:
+    """Return the `source_entry` of each source that is verified on this machine, by name. The island checks the others."""
+    entries = {}
+    origin = OriginOrder.of(config)
     retired = {path: one for path, one in spare_sources(config).items() if one["digest"]}
-    for source, weight in zip(config.data.sources, estimated_weights(config), strict=True):
+    for source in config.data.sources:
         with suppress(UserError, OSError):  # the source may exist only at the island's site
             if source.path in retired or is_verified(source.path):
-                whole = reopen(
-                    replace(source, prepare_from="", share=""),
-                    config.model.hf_assets_path,
-                    config.training.seq_len,
-                    retired,
-                )
-                samples = split(whole, config.data.held_out, placement)[0]
-                entry = source_entry(source.path, len(samples)) | source_settings(source, weight)
-                sources[samples.digest[:NAME_LENGTH]] = entry
-    return sources
+                table = replace(source, prepare_from="", share="")
+                whole = reopen(table, origin.tokenizer, origin.seq_len, retired)
+                samples = split(whole, origin.held_out, origin.placement)[0]
+                is_unread_first = not isinstance(whole, StandIn) and bool(origin.unread_first(table))
+                entry = source_entry(source.path, len(samples), is_unread_first=is_unread_first)
+                entries[samples.digest[:NAME_LENGTH]] = entry
+    return entries
 
 
 def longest_sequence(config: RunConfig) -> int | None:

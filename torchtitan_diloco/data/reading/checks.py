@@ -40,9 +40,9 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
             continue
         from torchtitan_diloco.data.preparing.sources import check_fits, check_seq_len
 
-        seq_len = lengths.get(setting, config.training.seq_len)
         try:
             manifest = load_manifest(path, setting=setting)
+            seq_len = lengths.get(setting) or manifest.row_length(config.training.seq_len)
             if os.access(assets.resolve(tokenizer) / "tokenizer.json", os.R_OK):
                 check_fits(manifest, path, tokenizer, seq_len)
             else:

@@ -1,7 +1,7 @@
 """Held-out data: a share of each training source, or a separate corpus."""
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -15,8 +15,11 @@ from torchtitan_diloco.data.corpus import Samples, Sequences, read_mixed
 from torchtitan_diloco.data.divided.index import COMMON
 from torchtitan_diloco.data.divided.parts import DividedCorpus
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
+from torchtitan_diloco.data.reading.excerpt import Excerpt, as_text
 from torchtitan_diloco.data.reading.framing import reframed
+from torchtitan_diloco.data.reading.permutation import permute
 from torchtitan_diloco.data.reading.samples import (
+    AT_END,
     Placement,
     StandIn,
     held_out_placement,
@@ -26,13 +29,13 @@ from torchtitan_diloco.data.reading.samples import (
     require_embeddings,
 )
 from torchtitan_diloco.data.reading.source_weights import held_out_count
-from torchtitan_diloco.data.reading.streams import NAME_LENGTH, permute
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.megatron import is_megatron
 from torchtitan_diloco.errors import UserError
 
 BLOCKS: Final = 256
-"""Part of the samples' definition. A fixed number keeps the blocks at the same text for any sequence length."""
+"""The most blocks of held-out sequences in a source. It is part of the samples' definition."""
 
 
 class SampleRange:
@@ -54,11 +57,9 @@ class SampleBlocks:
     """The ``count`` sequences in evenly spaced blocks of a corpus, or all the others, as a corpus with its own digest."""
 
     def __init__(self, whole: Samples, count: int, *, inside: bool) -> None:
-        blocks = min(BLOCKS, count)
         others = len(whole) - count
-        # The sequences of each kind before block k, which is in the middle of the k-th part of the corpus.
-        inside_before = np.arange(blocks + 1) * count // blocks
-        others_before = (2 * np.arange(blocks) + 1) * others // (2 * blocks)
+        inside_before, others_before = _before_blocks(count, others)
+        blocks = len(others_before)
         self._whole = whole
         self._size = count if inside else others
         self._borders = inside_before[1:] if inside else others_before
@@ -76,6 +77,17 @@ class SampleBlocks:
         return self._whole.read(ids + self._skipped[np.searchsorted(self._borders, ids, side="right")])
 
 
+def _before_blocks(count: int, others: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Count the held-out sequences before each block and in all, and the other sequences before each block.
+
+    Block k is in the middle of the k-th part of the corpus.
+    """
+    blocks = min(BLOCKS, count)
+    inside_before = np.arange(blocks + 1) * count // blocks
+    others_before = (2 * np.arange(blocks) + 1) * others // (2 * blocks)
+    return inside_before, others_before
+
+
 class SampleSubset:
     """The sequences ``ids`` of a corpus, as a corpus with its own digest."""
 
@@ -91,10 +103,8 @@ class SampleSubset:
         return self._whole.read(self._ids[ids])
 
 
-def split(samples: Samples, share: float, placement: Placement = "end") -> tuple[Samples, Samples]:
+def split(samples: Samples, share: float, placement: Placement = AT_END) -> tuple[Samples, Samples]:
     """Return the training part and the held-out part, which has at least one sequence unless ``share`` is 0.
-
-    "blocks" represent a source whose files differ. Releases up to 0.5.0 held out the "end".
 
     Raises:
         UserError: Nothing is left to train on.
@@ -108,12 +118,15 @@ def split(samples: Samples, share: float, placement: Placement = "end") -> tuple
             f"data.held_out: {share} leaves none of a source's {size} sequences for training; lower it"
         )
     count = size - boundary
-    training, held_out = _set_aside(samples, count, placement)
-    if isinstance(samples, DividedCorpus):  # only its common part is at every site
-        samples.require_held_out(count)
-        rest, held_out = _set_aside(samples.parts[COMMON], count, placement)
-        training = samples.for_training(rest, training.digest)
-    return training, held_out
+    if not isinstance(samples, DividedCorpus):
+        return _set_aside(samples, count, placement, lambda rows: held_out_count(rows, share))
+    # Only the common part of a divided corpus is at every site.
+    samples.require_held_out(count)
+    rest, held_out = _set_aside(
+        samples.parts[COMMON], count, placement, lambda rows: held_out_count(samples.scaled(rows), share)
+    )
+    named, _ = split(StandIn("", samples.digest, size), share, placement)
+    return samples.for_training(rest, named.digest), held_out
 
 
 def run_name(identity: Mapping[str, Any], share: float, placement: Placement) -> str:
@@ -122,11 +135,48 @@ def run_name(identity: Mapping[str, Any], share: float, placement: Placement) ->
     return training.digest[:NAME_LENGTH]
 
 
-def _set_aside(samples: Samples, count: int, placement: Placement) -> tuple[Samples, Samples]:
-    if placement == "blocks":
+def _set_aside(
+    samples: Samples, count: int, placement: Placement, count_among: Callable[[int], int]
+) -> tuple[Samples, Samples]:
+    """Take ``count`` sequences from training. ``count_among`` returns that number for another size of the corpus."""
+    if placement.seq_len:
+        return _set_aside_as_origin(samples, count, placement, count_among)
+    if placement.where == "blocks":
         return SampleBlocks(samples, count, inside=False), SampleBlocks(samples, count, inside=True)
     boundary = len(samples) - count
     return SampleRange(samples, 0, boundary), SampleRange(samples, boundary, len(samples))
+
+
+def _set_aside_as_origin(
+    samples: Samples, count: int, placement: Placement, count_among: Callable[[int], int]
+) -> tuple[Samples, Samples]:
+    """Hold out exactly the tokens that a run with sequences of ``placement.seq_len`` holds out."""
+    assert placement.seq_len
+    size = len(samples) - count
+    rule = f"{count} in the {placement.where} of length {placement.seq_len}"
+    outside, inside = (
+        hashlib.sha256(f"{samples.digest}[{side} {rule}]".encode()).hexdigest()
+        for side in ("outside", "inside")
+    )
+    if isinstance(samples, StandIn):
+        return replace(samples, digest=outside, sequences=size), SampleRange(samples, 0, 0)
+    text = as_text(samples)
+    tokens = text.predictions + text.dropped
+    length = placement.seq_len
+    if count_among(tokens // length) >= tokens // length:  # the origin cannot have had so small a source
+        length = text.seq_len
+    rows = tokens // length
+    held_out = length * _held_out_ranges(rows, count_among(rows), placement)
+    training = np.concatenate([[0], held_out.ravel(), [tokens]]).reshape(-1, 2)
+    return Excerpt(text, training, outside, size), Excerpt(text, held_out, inside, None)
+
+
+def _held_out_ranges(size: int, count: int, placement: Placement) -> npt.NDArray[np.int64]:
+    """Return the ranges [R, 2] of the ``count`` held-out sequences among ``size``."""
+    if placement.where == "end":
+        return np.array([[size - count, size]])
+    inside_before, others_before = _before_blocks(count, size - count)
+    return np.column_stack([others_before + inside_before[:-1], others_before + inside_before[1:]])
 
 
 @dataclass(kw_only=True, slots=True)
@@ -142,7 +192,7 @@ class HeldOutSet:
     """``validation.sequences``."""
     bos: bool | None = None
     """Whether the documents of ``corpus`` are to begin with BOS, as those of training did; None leaves them as they are."""
-    placement: Placement = "end"
+    placement: Placement = AT_END
     known: dict[str, Any] = field(default_factory=dict)
     """See `reopen`."""
     temperature: float | None = None
@@ -171,9 +221,12 @@ class HeldOutSet:
         if not self.corpus:
             return [self._part(whole) for whole in self.wholes(tokenizer_dir, seq_len)]
         try:
-            if not is_token_source(self.corpus):
-                load_manifest(self.corpus)  # open_samples would suggest prepare_from
-            samples = open_samples(DataSource(path=self.corpus), tokenizer_dir, seq_len)
+            table = DataSource(path=self.corpus)
+            if not is_token_source(
+                self.corpus
+            ):  # without a manifest, open_samples would suggest prepare_from
+                table.seq_len = load_manifest(self.corpus).row_length(seq_len)
+            samples = open_samples(table, tokenizer_dir, seq_len)
         except UserError as error:
             raise type(error)(str(error).replace("data.sources.path", self.setting)) from error
         require_embeddings(samples, self.corpus, size=vocab_size, written=False)

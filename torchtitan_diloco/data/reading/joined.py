@@ -24,8 +24,10 @@ class JoinedRows:
     def __init__(self, rows: Corpus, seq_len: int) -> None:
         self.manifest = rows.manifest
         self.vocab_size = rows.vocab_size
+        self.seq_len = seq_len
+        self.predictions = len(rows) * rows.manifest.seq_len
+        self.dropped = rows.manifest.counts.dropped_tokens
         self._rows = rows
-        self._seq_len = seq_len
         self._count = seq_len // rows.manifest.seq_len
         self.digest = joined_digest(rows.digest, self._count)
         if not len(self):
@@ -39,11 +41,24 @@ class JoinedRows:
 
     def read(self, ids: npt.NDArray[np.int64]) -> Sequences:
         check_ids(ids, len(self))
-        rows = self._rows.read((ids[:, None] * self._count + np.arange(self._count)).ravel())
-        inputs, positions, labels = (array.reshape(len(ids), self._seq_len) for array in rows)
+        return self._join(ids * self._count, self._count)
+
+    def read_span(self, begin: int, end: int) -> Sequences:
+        """See `Text`."""
+        width = self.manifest.seq_len
+        first, offset = divmod(begin, width)
+        rows = self._join(np.array([first]), -(-end // width) - first)
+        inputs, positions, labels = (array[:, offset : offset + end - begin] for array in rows)
+        return Sequences(inputs, np.minimum(positions, np.arange(end - begin)), labels)
+
+    def _join(self, first_rows: npt.NDArray[np.int64], count: int) -> Sequences:
+        """Return a sequence of ``count`` rows from each of the ``first_rows`` on."""
+        width = self.manifest.seq_len
+        rows = self._rows.read((first_rows[:, None] + np.arange(count)).ravel())
+        inputs, positions, labels = (array.reshape(len(first_rows), count * width) for array in rows)
         is_start = positions == 0
         # Positions restart in every row, but a document begins there only if the previous one has predicted its end.
-        seams = np.arange(1, self._count) * self.manifest.seq_len
+        seams = np.arange(1, count) * width
         is_start[:, seams] = labels[:, seams - 1] == self.manifest.tokenizer.eos_id
-        columns = np.arange(self._seq_len)
+        columns = np.arange(count * width)
         return Sequences(inputs, columns - np.maximum.accumulate(columns * is_start, axis=1), labels)

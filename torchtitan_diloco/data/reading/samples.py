@@ -45,12 +45,28 @@ _UNSEEN = {"digest": "", "sequences": 0, OPTIONAL: True}
 """The identity of an optional source whose files the site has yet to have."""
 _ORIGIN_SETTING = "checkpoint.initial_load_path"
 
-Placement = Literal["blocks", "end"]
+Where = Literal["blocks", "end"]
 """``data.held_out_from``, which loading a file never leaves at "auto"."""
 Settings = Mapping[str, Any]
 
 _kept: dict[tuple[str, str], Samples] = {}
 """The sources of `keep_open`, by absolute path and digest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """The place of the held-out text in each source.
+
+    Attributes:
+        where: "blocks" represent a source whose files differ. Releases up to 0.5.0 held out the "end".
+        seq_len: ``data.origin_seq_len``, unless that is the run's own length.
+    """
+
+    where: Where
+    seq_len: int | None = None
+
+
+AT_END = Placement("end")
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,12 +338,15 @@ def is_new(config: RunConfig) -> bool:
 
 
 def held_out_placement(config: RunConfig) -> Placement:
-    return "end" if config.data.held_out_from == "end" else "blocks"
+    where: Where = "end" if config.data.held_out_from == "end" else "blocks"
+    length = config.data.origin_seq_len
+    return Placement(where, None if length == config.training.seq_len else length)
 
 
 def recorded_placement(settings: Settings) -> Placement:
-    placement: Placement = resolved_choices(settings)["data.held_out_from"]
-    return placement
+    where: Where = resolved_choices(settings)["data.held_out_from"]
+    length = settings.get("data", {}).get("origin_seq_len")
+    return Placement(where, None if length == settings.get("training", {}).get("seq_len") else length)
 
 
 def saved_settings(config: RunConfig) -> Iterator[Settings]:

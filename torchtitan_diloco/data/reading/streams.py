@@ -11,7 +11,7 @@ resumed run needs one integer per stream.
 import hashlib
 import heapq
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from typing import Any, NamedTuple
@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from torchtitan_diloco.data.reading.permutation import GOLDEN, MASK, permute
+from torchtitan_diloco.data.reading.unread_first import UnreadFirst
 from torchtitan_diloco.outer.samples.assignment import compact, expand, split, stream
 
 logger = logging.getLogger(__name__)
@@ -31,13 +33,6 @@ PHASE_OFFSET = 7919
 
 _CACHED_SAMPLES = 1 << 15
 """Cache an epoch's whole order up to this many samples, since permuting a few costs as much as many."""
-
-_FEISTEL_ROUNDS = 8
-_MAX_ITEMS = 1 << 62
-_MASK = (1 << 64) - 1
-_GOLDEN = 0x9E3779B97F4A7C15
-_MUL1 = 0xBF58476D1CE4E5B9
-_MUL2 = 0x94D049BB133111EB
 
 
 class Part(NamedTuple):
@@ -58,6 +53,7 @@ class Source:
 
     ``shards`` is the shard count, and ``present`` lists the shards that this island may read. A divided corpus
     has the ``parts`` that the island stores. Its ``samples`` are then an estimate, by which the islands count leases.
+    In a branch with longer sequences, ``unread_first`` has the order of one epoch, for the source or for each of its parts.
     """
 
     name: str
@@ -67,6 +63,7 @@ class Source:
     weight: float = 1.0
     present: tuple[int, ...] = ()
     parts: tuple[Part, ...] = ()
+    unread_first: tuple[UnreadFirst, ...] = ()
 
     @classmethod
     def cut(
@@ -182,14 +179,23 @@ def _ids_in_parts(
     for index, number in set(zip(part.tolist(), epoch.tolist(), strict=True)):
         chosen = (part == index) & (epoch == number)
         own = source.parts[index]
-        ids[chosen] += permute(places[chosen], own.samples, seed=source.seed + own.first, epoch=number)
+        order = _order_of(source, index, number)
+        ids[chosen] += order(places[chosen], own.samples, seed=source.seed + own.first, epoch=number)
     return ids, epoch
 
 
 def _ordered(places: npt.NDArray[np.int64], source: Source, epoch: int) -> npt.NDArray[np.int64]:
-    if source.samples <= _CACHED_SAMPLES:
+    order = _order_of(source, 0, epoch)
+    if order is permute and source.samples <= _CACHED_SAMPLES:
         return _whole_order(source.samples, source.seed, epoch)[places].astype(np.int64)
-    return permute(places, source.samples, seed=source.seed, epoch=epoch)
+    return order(places, source.samples, seed=source.seed, epoch=epoch)
+
+
+def _order_of(source: Source, part: int, epoch: int) -> Callable[..., npt.NDArray[np.int64]]:
+    """Return `permute`, or the function that takes its place in this epoch."""
+    if source.unread_first and source.unread_first[part].epoch == epoch:
+        return source.unread_first[part].permute
+    return permute
 
 
 @lru_cache(maxsize=512)  # a mixture may have hundreds of small sources; 32 MB at most
@@ -206,73 +212,6 @@ def check_streams(names: Iterable[str], sources: Sequence[Source]) -> list[str]:
         if source not in by_name or shard >= by_name[source].shards:
             unknown.append(name)
     return unknown
-
-
-def permute(positions: npt.ArrayLike, n: int, *, seed: int, epoch: int) -> npt.NDArray[np.int64]:
-    """Return the items at the given positions of one epoch's order, a keyed permutation of [0, n).
-
-    The method is a balanced Feistel network over the smallest even number of bits that holds n, with cycle walking
-    (Black and Rogaway, "Ciphers with Arbitrary Finite Domains", 2002): an output >= n goes through the network again
-    until it is < n. The round function is the finaliser of SplitMix64 (Steele, Lea and Flood, 2014), keyed per round.
-    It shuffles well, but is not cryptographic. It uses only integer arithmetic, because the streams of NumPy's and
-    PyTorch's generators change between releases.
-
-    Args:
-        positions: integers in [0, n), any shape.
-        n: number of items, 1 <= n <= 2**62.
-        seed: of the run.
-        epoch: from 0; each has its own order.
-
-    Returns:
-        int64 array of the shape of `positions`; over all positions it is a bijection of [0, n).
-
-    Raises:
-        ValueError: n or a position is out of range.
-    """
-    if not 1 <= n <= _MAX_ITEMS:
-        raise ValueError(f"n must be between 1 and 2**62, not {n}")
-    given = np.asarray(positions, dtype=np.int64)
-    if given.size and (int(given.min()) < 0 or int(given.max()) >= n):
-        raise ValueError(f"positions must be in [0, {n})")
-
-    half_bits = max(1, ((n - 1).bit_length() + 1) // 2)
-    half, low = np.uint64(half_bits), np.uint64((1 << half_bits) - 1)
-    keys = [np.uint64(key) for key in round_keys(seed, epoch)]
-
-    values = given.astype(np.uint64).reshape(-1)
-    todo = np.arange(values.size)
-    while todo.size:  # the network's domain is < 4n, so a pass leaves at most three quarters on average
-        left, right = values[todo] >> half, values[todo] & low
-        for key in keys:
-            left, right = right, left ^ (_mix_array(right + key) & low)
-        values[todo] = (left << half) | right
-        todo = todo[values[todo] >= n]
-    return values.astype(np.int64).reshape(given.shape)
-
-
-def round_keys(seed: int, epoch: int) -> list[int]:
-    """_FEISTEL_ROUNDS 64-bit keys; every pair (seed, epoch) gives its own set. Integers are taken modulo 2**64."""
-    state = _mix(_mix(seed + _GOLDEN) + epoch)
-    keys = []
-    for _ in range(_FEISTEL_ROUNDS):
-        state = (state + _GOLDEN) & _MASK
-        keys.append(_mix(state))
-    return keys
-
-
-def _mix(value: int) -> int:
-    """SplitMix64 finaliser on a Python integer, modulo 2**64."""
-    value &= _MASK
-    value = ((value ^ (value >> 30)) * _MUL1) & _MASK
-    value = ((value ^ (value >> 27)) * _MUL2) & _MASK
-    return value ^ (value >> 31)
-
-
-def _mix_array(values: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    """Like `_mix` for an array; unsigned array arithmetic wraps modulo 2**64."""
-    values = (values ^ (values >> np.uint64(30))) * np.uint64(_MUL1)
-    values = (values ^ (values >> np.uint64(27))) * np.uint64(_MUL2)
-    return values ^ (values >> np.uint64(31))
 
 
 def shares_of[K](weights: Mapping[K, float]) -> dict[K, float]:
@@ -295,7 +234,7 @@ def _warn_of_zero_weights() -> None:
 
 def draw_sources(shares: Sequence[float], start: int, count: int) -> npt.NDArray[np.int64]:
     """Return the indices of the sources of ``count`` samples, from element ``start`` of `Mixture`'s sequence on."""
-    points = (np.arange(count, dtype=np.uint64) + np.uint64(start)) * np.uint64(_GOLDEN) / 2.0**64
+    points = (np.arange(count, dtype=np.uint64) + np.uint64(start)) * np.uint64(GOLDEN) / 2.0**64
     used = np.flatnonzero(shares)
     return used[np.searchsorted(np.cumsum(shares)[used[:-1]], points, side="right")].astype(np.int64)
 
@@ -336,7 +275,7 @@ class Mixture:
 
     def _next_source(self) -> int:
         if len(self._bounds) > 1:
-            point = self._taken * _GOLDEN & _MASK
+            point = self._taken * GOLDEN & MASK
             for bound, index in self._bounds:
                 if point < bound:
                     return index

@@ -164,6 +164,7 @@ class TokenCorpus:
 
     suspicions = ""
     """See `TokenSource.suspicions`."""
+    dropped = 0
 
     def __init__(
         self,
@@ -176,21 +177,29 @@ class TokenCorpus:
         self.files = [file for file in files if file.tokens]
         self.digest = digest
         self.vocab_size = vocab_size
-        self._seq_len = seq_len
+        self.seq_len = seq_len
         self._eos_id = eos_id
         self._firsts = [0, *accumulate(file.tokens for file in self.files)]
         self.tokens = self._firsts[-1]
+        self.predictions = max(0, self.tokens - 1)
 
     def __len__(self) -> int:
-        return window_count(self.tokens, self._seq_len)
+        return window_count(self.tokens, self.seq_len)
 
     def read(self, ids: npt.NDArray[np.int64]) -> Sequences:
         """The windows with these ids ([B], any order). Raises IndexError for an id that is not there."""
         check_ids(ids, len(self))
-        length = self._seq_len
-        tokens = np.empty((ids.size, length + 1), dtype=np.int64)
-        starts = np.zeros((ids.size, length + 1), dtype=np.int64)
-        pieces = [(row, *piece) for row, number in enumerate(ids.tolist()) for piece in self._pieces(number)]
+        return self._windows((ids * self.seq_len).tolist(), self.seq_len)
+
+    def read_span(self, begin: int, end: int) -> Sequences:
+        """See `Text`."""
+        return self._windows([begin], end - begin)
+
+    def _windows(self, firsts: Sequence[int], length: int) -> Sequences:
+        """Return the window of ``length + 1`` tokens that begins at each of the tokens ``firsts``."""
+        tokens = np.empty((len(firsts), length + 1), dtype=np.int64)
+        starts = np.zeros((len(firsts), length + 1), dtype=np.int64)
+        pieces = [(row, *piece) for row, first in enumerate(firsts) for piece in self._pieces(first, length)]
         for _, _, file, begin, end in pieces:
             prefetch(file.ids[begin:end])
         for row, column, file, begin, end in pieces:
@@ -203,14 +212,14 @@ class TokenCorpus:
             np.ascontiguousarray(tokens[:, :-1]), np.arange(length) - starts[:, :-1], tokens[:, 1:].copy()
         )
 
-    def _pieces(self, window: int) -> Iterator[tuple[int, MappedFile, int, int]]:
+    def _pieces(self, first: int, length: int) -> Iterator[tuple[int, MappedFile, int, int]]:
         """Yield the column, the file, and the range in that file of each part of a window."""
-        first, column = window * self._seq_len, 0
+        column = 0
         number = bisect_right(self._firsts, first) - 1
-        while column <= self._seq_len:
+        while column <= length:
             file = self.files[number]
             begin = first + column - self._firsts[number]
-            end = min(file.tokens, begin + self._seq_len + 1 - column)
+            end = min(file.tokens, begin + length + 1 - column)
             yield column, on_demand(MappedFile, file), begin, end
             column += end - begin
             number += 1

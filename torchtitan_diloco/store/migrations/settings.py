@@ -19,7 +19,13 @@ Settings = Mapping[str, Any]
 RECORDED_DEFAULTS = "defaults"
 """The key of a run's defaults in the settings of a model record."""
 
-_BEFORE_THE_KEY = {"data.mixing": "by_lease", "data.temperature": None, "data.max_epochs": None}
+_BEFORE_THE_KEY = {
+    "data.mixing": "by_lease",
+    "data.temperature": None,
+    "data.max_epochs": None,
+    "data.origin_seq_len": None,
+    "data.origin_positions": None,
+}
 """The kept keys that are newer than 1.0.0, with the values that describe a run which has stored none."""
 
 _BY_EDITION = (

@@ -159,12 +159,11 @@ def _seek(point: BranchPoint, method: SemiSync, setup: Setup, keep: bool) -> lis
 
 def _order_of(feed: CorpusDataLoader) -> SampleOrder:
     state = feed.state_dict()
-    sources = feed.describe()["sources"]
-    return SampleOrder(
-        state["seed"],
-        state["shards"],
-        {name: source_entry(s["path"], s["samples"]) for name, s in sources.items()},
-    )
+    entries = {
+        source.name: source_entry(table.path, source.samples, is_unread_first=bool(source.unread_first))
+        for source, table in zip(feed.sources, feed.tables, strict=True)
+    }
+    return SampleOrder(state["seed"], state["shards"], entries)
 
 
 def load_global_model(point: BranchPoint, setup: Setup) -> list[str]:

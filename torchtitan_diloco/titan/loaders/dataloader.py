@@ -5,7 +5,7 @@ import logging
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -14,6 +14,7 @@ import torch
 import tyro
 from torchtitan.components.tokenizer import BaseTokenizer
 
+from torchtitan_diloco.config.origin_data import unpacked
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.stages import source_names, stage_names
 from torchtitan_diloco.data.auditing.history import source_of
@@ -24,7 +25,15 @@ from torchtitan_diloco.data.divided.parts import DividedCorpus
 from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.data.reading.listed import ListedSource
-from torchtitan_diloco.data.reading.samples import Placement, StandIn, is_optional, reopen, require_embeddings
+from torchtitan_diloco.data.reading.origin_order import OriginOrder
+from torchtitan_diloco.data.reading.samples import (
+    AT_END,
+    Placement,
+    StandIn,
+    is_optional,
+    reopen,
+    require_embeddings,
+)
 from torchtitan_diloco.data.reading.source_weights import weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Picks, Source, check_streams
 from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
@@ -75,8 +84,11 @@ class CorpusDataLoader(BaseDataLoader):
         held_out: Annotated[float, tyro.conf.Suppress] = 0.0
         """Share of each source that is never read."""
 
-        held_out_from: Annotated[Placement, tyro.conf.Suppress] = "end"
+        held_out_from: Annotated[Placement, tyro.conf.Suppress] = AT_END
         """Where that share is."""
+
+        origin_positions: Annotated[dict[str, float], tyro.conf.Suppress] = field(default_factory=dict)
+        """See ``data.origin_positions``."""
 
         known: Annotated[dict[str, Any], tyro.conf.Suppress] = field(default_factory=dict)
         """See ``data.reading.samples.reopen``."""
@@ -151,6 +163,7 @@ class CorpusDataLoader(BaseDataLoader):
         weighted = zip(self.tables, self.samples, weights, strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(self.tables, self.sources)
+        self._order_unread_first(folder, seq_len)
         self._by_path = {table.path: source for table, source in zip(self.tables, self.sources, strict=True)}
         self._first = dp_rank * local_batch_size
         self._count = local_batch_size
@@ -171,6 +184,21 @@ class CorpusDataLoader(BaseDataLoader):
         self._seq_len = seq_len
         self._log: SampleLog | None = None
         self._unlogged: list[Picks] = []
+
+    def _order_unread_first(self, tokenizer_folder: str, seq_len: int) -> None:
+        """Give the ``sources`` of a branch with another sequence length their order."""
+        config = self._config
+        origin = OriginOrder(
+            tokenizer=tokenizer_folder,
+            seq_len=seq_len,
+            seed=config.seed,
+            held_out=config.held_out,
+            placement=config.held_out_from,
+            positions=unpacked(config.origin_positions),
+        )
+        for index, table in enumerate(self.tables):
+            if table.path not in self._without_files:
+                self.sources[index] = replace(self.sources[index], unread_first=origin.unread_first(table))
 
     def holds(self) -> dict[str, str]:
         """The shards this island may read, by source."""
@@ -254,7 +282,11 @@ class CorpusDataLoader(BaseDataLoader):
         """Return the metadata that the ledger needs to map positions to samples."""
         tables = zip(self.sources, self.tables, strict=True)
         sources = {source.name: source.describe(table.path, table.name) for source, table in tables}
-        return {"seed": self._config.seed, "sources": sources, "held_out_from": self._config.held_out_from}
+        return {
+            "seed": self._config.seed,
+            "sources": sources,
+            "held_out_from": self._config.held_out_from.where,
+        }
 
     @property
     def epoch(self) -> int:
@@ -282,7 +314,8 @@ class CorpusDataLoader(BaseDataLoader):
             tokenizer=os.path.abspath(self._tokenizer_folder),
             seq_len=self._seq_len,
             held_out=config.held_out,
-            held_out_from=config.held_out_from,
+            held_out_from=config.held_out_from.where,
+            origin_seq_len=config.held_out_from.seq_len,
             ranks=self.batch_size // self._count,
             rows=self._count,
         )
