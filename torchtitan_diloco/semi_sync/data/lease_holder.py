@@ -257,7 +257,9 @@ class LeaseHolder:
         begin = max((block.end for block in next_grants), default=0)
         for taken in free.missing(Block(lane, begin)):
             block = Block(lane, begin, taken.begin)
-            if pool.layout.size(block):
+            # A branch begins with gaps among its free samples, and without leases to keep the first grants away from a claim.
+            # Those grants would take the gaps that the island has gone on to read since its header.
+            if pool.leases and pool.layout.size(block):
                 yield block
             begin = taken.end
         yield Block(lane, begin)
