@@ -3,10 +3,12 @@
 #   test.sh                          the quick tier
 #   test.sh ARGS                     the quick and CI tiers in one process, with pytest's ARGS, such as a folder
 #   test.sh --ci [ARGS]              the tests that CI adds to the quick tier
-#   test.sh --full [ARGS]            all tiers; the tests that bound elapsed time run last, and alone
+#   test.sh --full [ARGS]            both, and the full tier; the tests that bound elapsed time run last, and alone
+#   test.sh --release [ARGS]         the tests that a release adds; test_versions.sh has the other versions
 #   test.sh --gpu [ARGS]             the scenarios for one GPU; they skip on a machine without one
 #   test.sh --sweep [ARGS]           long sweeps over new seeds
-# With --full, --continue leaves out the tests that passed since the same command last ran without it.
+# With --full or --release, --continue leaves out the tests that passed since the same command last ran without it.
+# Among ARGS, --shard=I/N runs the I-th of N equal parts, and --store-durations updates tests/durations.json.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -15,10 +17,10 @@ refuse() {
     exit 2
 }
 
-mode="" continuing="" arguments=()
+mode="" continuing="" progress="" arguments=()
 for word in "$@"; do
     case "$word" in
-    --ci | --full | --gpu | --sweep)
+    --ci | --full | --release | --gpu | --sweep)
         [ -z "$mode" ] || refuse "$mode and $word exclude each other; give one of them"
         mode="$word"
         ;;
@@ -27,8 +29,8 @@ for word in "$@"; do
     *) arguments+=("$word") ;;
     esac
 done
-if [ -n "$continuing" ] && [ "$mode" != --full ]; then
-    refuse "--continue needs --full; repeat the interrupted command and add --continue"
+if [ -n "$continuing" ] && [ "$mode" != --full ] && [ "$mode" != --release ]; then
+    refuse "--continue needs --full or --release; repeat the interrupted command and add --continue"
 fi
 
 . scripts/venv.sh
@@ -56,10 +58,10 @@ run_pytest() {
     esac
 }
 
-run_full_tier() {
+# keep_progress: record the tests that pass, and with --continue leave out those that are recorded.
+keep_progress() {
     # Each list of arguments has its own record, so rerunning one failed test does not erase that of the whole tier.
-    local progress
-    progress=".pytest_cache/progress/$(printf '%s\n' "${arguments[@]%/}" | sha256sum | cut -c -16)"
+    progress=".pytest_cache/progress/$(printf '%s\n' "$mode" "${arguments[@]%/}" | sha256sum | cut -c -16)"
     if [ -z "$continuing" ]; then
         mkdir -p "${progress%/*}"
         : > "$progress"
@@ -69,14 +71,20 @@ run_full_tier() {
     [ ! -s "$progress" ] || status=0
     trap 'case $? in 1 | 2 | 130) echo "$0: add --continue to this command to run the tests that have not passed" >&2 ;; esac' EXIT
     # As a word of its own, the file would count as a test path, and pytest would not find tests/conftest.py.
-    run_pytest --progress="$progress" --tiers quick,ci,slow "${parallel[@]}" "${arguments[@]}"
-    echo "The tests that bound elapsed time, if any, now run alone."
-    run_pytest --progress="$progress" "${arguments[@]}" --tiers timed -n 0
-    [ "$status" != 0 ] || echo "No test failed, and $(wc -l < "$progress") have passed."
+    pytest+=(--progress="$progress")
 }
 
 case "$mode" in
---full) run_full_tier ;;
+--full)
+    keep_progress
+    run_pytest --tiers quick,ci,slow "${parallel[@]}" "${arguments[@]}"
+    echo "The tests that bound elapsed time, if any, now run alone."
+    run_pytest "${arguments[@]}" --tiers timed -n 0
+    ;;
+--release)
+    keep_progress
+    run_pytest --tiers release "${parallel[@]}" "${arguments[@]}"
+    ;;
 --ci) run_pytest --tiers ci "${parallel[@]}" "${arguments[@]}" ;;
 --gpu)
     DILOCO_TEST_NEEDS_GPU=1 run_pytest tests/integration/accelerator -m gpu -k on-gpu -n "$DILOCO_TEST_WORKERS" "${arguments[@]}"
@@ -84,5 +92,6 @@ case "$mode" in
 --sweep) DILOCO_SEED="${DILOCO_SEED:-random}" run_pytest --tiers sweep "${parallel[@]}" "${arguments[@]}" ;;
 *) if [ "$#" = 0 ]; then run_pytest --tiers quick "${parallel[@]}"; else run_pytest --tiers quick,ci "$@"; fi ;;
 esac
-[ "$status" != "$NO_TESTS" ] || echo "$0: no test was selected; the tests may need --full or --sweep (see --help)" >&2
+[ "$status" != 0 ] || [ -z "$progress" ] || echo "No test failed, and $(wc -l < "$progress") have passed."
+[ "$status" != "$NO_TESTS" ] || echo "$0: no test was selected; the tests may need --full, --release or --sweep (see --help)" >&2
 exit "$status"

@@ -4,31 +4,46 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *" # the full tier, every night
+    - cron: "17 4 * * 6" # the release tier, every Saturday
+  workflow_dispatch: # both
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.ref }}-${{ github.event_name }}-${{ github.event.schedule }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # the compatibility tests check out the released commits
-      - uses: actions/setup-python@v5
-        with:
-          python-version: |
-            3.13
-            3.15
-      - name: Free the disk for three CUDA builds of PyTorch
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
-      - name: Lint and test
-        # The tests of Slurm and of network namespaces need root. Git then needs the checkout to be root's too.
-        run: |
-          sudo chown -R root: .
-          sudo env "PATH=$PATH" bash .ci/run
+  ci:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    uses: ./.github/workflows/run.yml
+    with:
+      minutes: 45
+
+  full:
+    if: github.event_name == 'workflow_dispatch' || github.event.schedule == '17 2 * * *'
+    uses: ./.github/workflows/run.yml
+    with:
+      command: bash scripts/test.sh --full
+      minutes: 360
+
+  release:
+    if: github.event_name == 'workflow_dispatch' || github.event.schedule == '17 4 * * 6'
+    strategy:
+      fail-fast: false
+      matrix:
+        script:
+          - test.sh --release --shard=1/4
+          - test.sh --release --shard=2/4
+          - test.sh --release --shard=3/4
+          - test.sh --release --shard=4/4
+          - test_versions.sh titan0.3
+          - test_versions.sh titan0.4
+          - test_versions.sh python3.15
+    uses: ./.github/workflows/run.yml
+    with:
+      command: bash scripts/${{ matrix.script }}
+      minutes: 360
