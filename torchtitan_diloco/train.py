@@ -56,6 +56,7 @@ from torchtitan_diloco.store.commit_marker import last_checkpoint
 from torchtitan_diloco.store.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.store.folder import MILESTONES, RunPaths
 from torchtitan_diloco.store.milestone_progress import forget_command
+from torchtitan_diloco.titan.deferred_imports import deferring_imports
 from torchtitan_diloco.util.cores import MORE_CORES, core_shortage
 from torchtitan_diloco.util.interfaces import choose_interface
 from torchtitan_diloco.util.logs import hush_clients
@@ -241,11 +242,11 @@ def end(code: int) -> NoReturn:
 def import_trainer() -> None:
     """Import the trainer, TorchTitan and torch.
 
-    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.v03.kernels``) but still wraps it in ``torch.compile``
-    at import, which would make torch 2.14.1 load its compiler.
+    On a CPU, TorchTitan never calls FlexAttention (see ``titan.cpu.kernels``) but still wraps it in ``torch.compile``
+    at import, which would make torch load its compiler.
     """
     require_supported_pair()
-    with quick_imports():
+    with quick_imports(), deferring_imports():
         import torch
 
         switch = "TORCHDYNAMO_DISABLE"  # torch.compile looks at it each time it is called

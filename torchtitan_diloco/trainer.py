@@ -45,6 +45,7 @@ from torchtitan_diloco.store.events import FEWER_NODES, INCARNATION, NOT_JOINED,
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import (
     DIMS,
+    METRICS_LOGGER,
     DataloaderExhaustedError,
     ParallelDims,
     backward_passes,
@@ -178,7 +179,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             config.dataloader = folded.intercept(config.dataloader)
         identity = architecture(config.model_spec)  # before TorchTitan adapts the config to the job
         config.agreement |= outputs.outputs_as_settings(config)  # while the device is still empty
-        with without_message("Pipeline Parallel loss is not visible"):
+        with without_message("Pipeline Parallel loss is not visible", METRICS_LOGGER):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)
         if self.device.type != "cpu":

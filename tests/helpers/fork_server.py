@@ -34,6 +34,7 @@ PRELOADED = (
     *("torch.distributed.run", "torch.utils.tensorboard", "torchtitan_diloco.configure"),
     *("torchtitan_diloco.titan.translate", "torchtitan_diloco.exchange.gloo.transport"),
     *("torchtitan_diloco.cli.run", "torchtitan_diloco.cli.hub", "torchtitan_diloco.hub.server"),
+    *("datasets", "torchtitan_diloco.titan.fields", "torchtitan.models.common.attention.cp_kda"),
 )
 """Imported besides the trainer."""
 
@@ -341,7 +342,7 @@ def main(descriptor: int) -> None:
 
     import_trainer()
     for name in PRELOADED:
-        with suppress(ImportError, UserError):  # TorchFT is optional
+        with suppress(ImportError, UserError):  # TorchFT is optional, and TorchTitan 0.3 lacks some
             importlib.import_module(name)
     gc.freeze()
     os.dup2(1, 2)

@@ -30,6 +30,10 @@ if TYPE_CHECKING or TITAN_03:
 else:
     # Grain warns at import that JAX is missing.
     logging.getLogger("absl").addFilter(lambda record: "jax profiler" not in str(record.msg))
+    # TorchTitan warns of its own default at each copy of a config.
+    logging.getLogger("torchtitan.components.checkpointer.base").addFilter(
+        lambda record: "initial_load_model_only=True has no effect" not in str(record.msg)
+    )
 
     from torchtitan.components.data.loader import DataloaderExhaustedError
     from torchtitan.components.optim import LRSchedulersContainer, OptimizersContainer
@@ -48,6 +52,8 @@ DATA_PARALLEL = "batch" if TITAN_03 else "dp"
 """Name of the mesh whose ranks read different data."""
 DIMS = "parallel_dims" if TITAN_03 else "parallelism_context"
 """Keyword by which TorchTitan passes a `ParallelDims`."""
+METRICS_LOGGER = "" if TITAN_03 else metrics.__name__
+"""Name of the logger of TorchTitan's metrics."""
 
 __all__ = [
     "DATA_PARALLEL",

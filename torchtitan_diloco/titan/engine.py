@@ -177,6 +177,11 @@ class TrainingConfig(settings.TrainingConfig):
     seq_len = alias("max_context_length")
 
 
+def loss_as_result(loss: torch.Tensor) -> Any:
+    """Return the engine's result of a step's passes, without further metrics."""
+    return ForwardBackwardResult(loss, []) if TITAN_04 else ForwardBackwardResult(loss, [], 0)
+
+
 class Engine(TrainingEngine):
     """Routes the forward and backward passes through the trainer."""
 
@@ -184,8 +189,7 @@ class Engine(TrainingEngine):
     parallel_dims = alias("parallelism_context")
 
     def forward_backward(self, **batch: Any) -> Any:
-        loss = self.forward_backward_step(**batch)
-        return ForwardBackwardResult(loss, []) if TITAN_04 else ForwardBackwardResult(loss, [], 0)
+        return loss_as_result(self.forward_backward_step(**batch))
 
     def load_checkpoint(self) -> bool:
         loaded: bool = super().load_checkpoint()

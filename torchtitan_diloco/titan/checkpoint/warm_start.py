@@ -48,11 +48,9 @@ from torchtitan_diloco.titan.loaders.upstream import has_other_islands_loader
 from torchtitan_diloco.titan.model.shape import shape_of
 from torchtitan_diloco.util.logs import without_message
 from torchtitan_diloco.util.units import first_names
-from torchtitan_diloco.util.versions import TITAN_03
 
 logger = logging.getLogger(__name__)
 
-_TITAN_LOGGER = "" if TITAN_03 else "torchtitan.components.checkpointer.base"
 
 _HYPERPARAMETERS_OF_02 = ("initial_lr", "betas", "eps", "weight_decay")
 """Loaded only so that the trainer reports those that the run changes."""
@@ -79,8 +77,8 @@ class WarmStart(CheckpointManager):
         """Tensors or modules of the initial weights for which the model need not have a place."""
 
         def __post_init__(self) -> None:
-            # TorchTitan warns of its own default at each copy of the config.
-            with without_message("initial_load_model_only=True has no effect", _TITAN_LOGGER):
+            # TorchTitan 0.3 warns of its own default at each copy of the config.
+            with without_message("initial_load_model_only=True has no effect"):
                 CheckpointManager.Config.__post_init__(self)
 
     sd_adapter: Any

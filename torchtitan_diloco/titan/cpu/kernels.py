@@ -122,6 +122,7 @@ def substitute_kernels(config: Any) -> None:
     for module in configs_in(config.model, Module):
         if hasattr(module, "inplace_wgrad_accum"):
             module.inplace_wgrad_accum = False
+    internals.defer_compilation(config.model)
     # All shards of a tensor are cut from the same random draw.
     config.debug.distinct_seed_mesh_axes = ["pp"]
 

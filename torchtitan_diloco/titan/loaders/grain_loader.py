@@ -5,9 +5,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, fields, is_dataclass, replace
 from typing import Any
 
+import datasets
 import grain.python as grain
 import numpy as np
-from datasets import Dataset
 from torchtitan.components.data import sources
 from torchtitan.components.data.dataset import SingleDatasetConfig, TextSequence
 from torchtitan.components.data.loader import GrainDataLoader
@@ -122,7 +122,7 @@ def build_loader(
             raise UserError(
                 f"job.base: {type(source).__name__} cannot be split among islands; use a random-access or Hugging Face source"
             )
-        rows = Dataset.from_dict({"row": np.arange(len(source))})
+        rows = datasets.Dataset.from_dict({"row": np.arange(len(source))})
         if isinstance(dataset.processor, ChatProcessor.Config):
             rows = rows.shuffle(seed=CHAT_SEED)
         part, _ = part_of(rows, reader, section, config.repeat)

@@ -13,9 +13,9 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+import datasets  # a stand-in until its first use; see `deferred_imports`
 import torch
 import torch.distributed as dist
-from datasets import Dataset, IterableDataset
 from datasets.distributed import split_dataset_by_node
 from torch.distributed.device_mesh import DeviceMesh
 from torch.utils.data import get_worker_info
@@ -55,7 +55,10 @@ def sources_of(loader: Any) -> list[Any]:
     """The loader's TorchTitan datasets, each with a Hugging Face dataset in ``_data``; empty for any other loader."""
     dataset = getattr(loader, "dataset", None)
     sources = list(getattr(dataset, "_datasets", [dataset]))
-    known = all(isinstance(getattr(source, "_data", None), Dataset | IterableDataset) for source in sources)
+    known = all(
+        isinstance(getattr(source, "_data", None), datasets.Dataset | datasets.IterableDataset)
+        for source in sources
+    )
     return sources if known else []
 
 
@@ -87,7 +90,7 @@ def partition(loader: Any, whole: Any, reader: Reader, section: str) -> None:
 
 def part_of(data: Any, reader: Reader, section: str, infinite: bool) -> tuple[Any, int]:
     """Return the reader's part of a dataset, and the number of workers that can share it. Raises as `partition`."""
-    if not isinstance(data, Dataset):
+    if not isinstance(data, datasets.Dataset):
         return _split_stream(data, reader)
     if infinite and len(data) < reader.islands * reader.ranks:
         raise UserError(
@@ -98,11 +101,11 @@ def part_of(data: Any, reader: Reader, section: str, infinite: bool) -> tuple[An
     return part, max(len(part), 1)
 
 
-def _shard(data: Dataset, count: int, index: int) -> Dataset:
+def _shard(data: "datasets.Dataset", count: int, index: int) -> "datasets.Dataset":
     return split_dataset_by_node(data, index, count) if index < len(data) else data.select([])
 
 
-def _split_stream(data: IterableDataset, reader: Reader) -> tuple[IterableDataset, int]:
+def _split_stream(data: "datasets.IterableDataset", reader: Reader) -> tuple["datasets.IterableDataset", int]:
     """The reader's part of a streaming dataset, and the number of workers that can share it."""
     if data.num_shards < reader.islands:
         # Too few files: document k goes to island k mod islands. Several workers would each count from their own file.
@@ -120,7 +123,7 @@ def _split_by_worker(initialize: Callable[[int], None] | None, worker: int) -> N
     info = get_worker_info()
     assert info is not None
     for source in sources_of(info):
-        if isinstance(source._data, Dataset):  # streaming datasets split themselves
+        if isinstance(source._data, datasets.Dataset):  # streaming datasets split themselves
             source._data = source._original_data = _shard(source._data, info.num_workers, worker)
         source.state_dict = partial(_snapshot, source.state_dict)
 

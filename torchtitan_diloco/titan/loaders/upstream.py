@@ -15,8 +15,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+import datasets
 import xxhash
-from datasets import Dataset
 from torch.utils._pytree import tree_leaves
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.config.override import derive
@@ -216,11 +216,11 @@ class PartitionState:
             "semi_sync.num_islands": reader.islands,
             "training.dataloader.num_workers": loader.num_workers,
             "the size of training.dataset": sizes
-            or [len(p) if isinstance(p, Dataset) else p.num_shards for p in parts],
+            or [len(p) if isinstance(p, datasets.Dataset) else p.num_shards for p in parts],
         }
         # A state without a label was split by rank only.
         self._unlabelled = self._label | {"island.id": 0, "semi_sync.num_islands": 1}
-        if loader.num_workers > 1 and any(isinstance(part, Dataset) for part in parts):
+        if loader.num_workers > 1 and any(isinstance(part, datasets.Dataset) for part in parts):
             self._unlabelled["training.dataloader.num_workers"] = 1
 
     def state_dict(self) -> dict[str, Any]:

@@ -1,10 +1,13 @@
 """Read and convert TorchTitan's model configs. `v04.internals` has the same names for TorchTitan 0.4."""
 
+from collections.abc import Callable
 from dataclasses import asdict
+from functools import cache, partial
 from typing import Any
 
 import torch
 from torchtitan.config import transform
+from torchtitan.distributed.local_compile import LocalCompileConfig
 from torchtitan.models.common import activation, attention, rope
 from torchtitan.models.common.attention import cp_attention
 from torchtitan.models.common.mtp import MTPCrossEntropyLoss as MTPLoss
@@ -62,6 +65,19 @@ def attention_metadata(model: Any, positions_T: torch.Tensor, length: int) -> An
 def convert(model: Any, conversions: list[Any]) -> Any:
     """Return a model's config after the conversions that ``DenseMXFP8`` and ``GroupedMXFP8`` have made."""
     return transform.transform_model_config_(model, conversions)
+
+
+class _CompileAtFirstCall(LocalCompileConfig):
+    @staticmethod
+    def _compile(reference: Callable[..., Any], **options: Any) -> Callable[..., Any]:
+        compiled = cache(partial(torch.compile, reference, **options))
+        return lambda *arguments, **named: compiled()(*arguments, **named)
+
+
+def defer_compilation(model: Any) -> None:
+    """Spare a model without FlexAttention the import of the compiler, which TorchTitan prepares for it in any case."""
+    if type(model.local_compile) is LocalCompileConfig and not model.local_compile.regions:
+        model.local_compile = _CompileAtFirstCall()
 
 
 def parameters_and_flops(config: Any, model: Any, length: int) -> tuple[int, int]:

@@ -34,7 +34,7 @@ def call_function(name: str, function: Callable[[], Any]) -> Any:
 
     Overrides of the components that an island wraps are applied here, because they would otherwise replace the wrappers.
     """
-    # TorchTitan warns of its own default.
+    # TorchTitan 0.3 warns of its own default.
     with without_message("initial_load_model_only=True has no effect"):
         config = function()
         _require_trainer(name, config)

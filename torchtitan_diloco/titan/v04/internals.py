@@ -40,6 +40,10 @@ def convert(model: Any, conversions: list[Any]) -> Any:
     return model
 
 
+def defer_compilation(model: Any) -> None:
+    """Do nothing, since 0.4 compiles only the regions that a model names."""
+
+
 def parameters_and_flops(config: Any, model: Any, length: int) -> tuple[int, int]:
     return config.get_nparams_and_flops(model, length)
 
