@@ -121,7 +121,7 @@ class Cluster:
         chosen = {"island.id": island, **self.settings, **settings}
         words = [w for key, value in chosen.items() for w in (f"--{key}", str(value))]
         config = trainer_config(load_config(file, words).one_island())
-        config.model_spec = tiny.tiny_model_spec(layers=1, dim=16, heads=2, kv_heads=1)
+        tiny.use_model(config, tiny.tiny_model_spec(layers=1, dim=16, heads=2, kv_heads=1))
         config.validator.dataloader = EndlessLoader()
         make = lambda *parts: TurnsTransport(parts[-1], self.turns.net, turns=self.turns)
         with mock.patch.object(method_setup, "make_transport", make):

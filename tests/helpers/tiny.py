@@ -228,6 +228,17 @@ def tiny_trainer_config(
     return config
 
 
+def use_model(config: Any, spec: ModelSpec) -> None:
+    """Give a trainer's config another model."""
+    if TITAN_03:
+        config.model_spec = spec
+        return
+    length = config.training.seq_len
+    config.model = spec.model
+    config.training.seq_len = length
+    titan_terms.fit_model(config)
+
+
 def build_trainer(config: Any) -> Any:
     """Build the trainer of ``config`` in the current process group environment and make it fit for gloo."""
     trainer = config.build()

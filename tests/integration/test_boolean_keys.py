@@ -18,13 +18,14 @@ from tests.helpers.tiny import rank_environment
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.validation.warnings import NEEDS
+from torchtitan_diloco.util.versions import TITAN_03
 
 BOOLEANS = [key for key, kind in keys().items() if kind.base == "bool"]
 ONE_STEP = [
     "--training.steps=1",
     "--lr_scheduler.warmup_steps=0",
     "--transport.kind=memory",
-    "--compile.backend=aot_eager",
+    *(["--compile.backend=aot_eager"] if TITAN_03 else []),  # later versions have only Inductor
     "--job.save_config_file=settings.json",
 ]
 COPIES_OF_THE_FILE = ("written", "recorded_settings", "agreement", "inner_settings")

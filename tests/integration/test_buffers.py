@@ -20,7 +20,7 @@ from tests.helpers.timeouts import until
 from torchtitan_diloco import cli
 from torchtitan_diloco.outer.buffers import MARK
 
-pytestmark = [pytest.mark.titan03, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 FILE = """
 job = {{base = "tests.helpers.running_variance:config", dump_folder = "outputs"}}
@@ -132,6 +132,7 @@ def test_a_new_run_keeps_the_variance_in_range_through_a_late_join_and_a_resume(
     assert all(0 < value < 50 for value in exported(first.path, tmp_path / "export"))
 
 
+@pytest.mark.titan03  # that release has no later version
 @pytest.mark.real_processes
 @pytest.mark.parametrize("transport", ["gloo", "hub"])
 def test_a_run_of_0_8_0_keeps_its_rule_after_a_resume_and_at_a_new_site(sites, release, transport):

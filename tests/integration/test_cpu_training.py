@@ -4,17 +4,17 @@ import json
 import math
 import subprocess
 import sys
+from functools import wraps
 from pathlib import Path
 
 import pytest
 import torch
-from torch.nn.attention.flex_attention import create_mask
-from torchtitan.models import llama3
-from torchtitan.models.common import decoder
-from torchtitan.models.common.attention import get_causal_mask_mod
 
 from harness.ports import free_port
 from tests.helpers import tiny
+from torchtitan_diloco.config.schema.run import ModelConfig
+from torchtitan_diloco.titan.cpu.adapt import kernels
+from torchtitan_diloco.titan.model.spec import model_spec
 
 REPO = Path(__file__).parents[2]
 
@@ -45,7 +45,7 @@ def test_debugmodel_trains_on_one_rank_and_the_loss_falls(tmp_path):
         seq_len=64,
         batch=4,
         lr=2e-3,
-        model_spec=llama3.model_registry("debugmodel"),
+        model_spec=model_spec(ModelConfig(name="llama3", flavor="debugmodel")),
         dump_folder=str(tmp_path),
     )
     # A small part of the vocabulary, so that few steps suffice.
@@ -113,10 +113,16 @@ def losses_of(**loader) -> list[float]:
 def test_document_mask_changes_the_loss_of_packed_rows_and_of_no_others(monkeypatch):
     packed, unpacked = losses_of(), losses_of(one_document_per_row=True)
 
-    def plain_causal(mask_mod, B, H, Q_LEN, KV_LEN, device, **options):
-        return create_mask(get_causal_mask_mod(), B, H, Q_LEN, KV_LEN, device=device)
+    forward = kernels.DocSDPA.forward
 
-    monkeypatch.setattr(decoder, "create_attention_mask", plain_causal)
+    @wraps(forward)  # TorchTitan reads the names of its parameters
+    def plain_causal(self, *qkv, attention_masks=None, attention_metadata=None, **options):
+        if attention_metadata is None:  # TorchTitan 0.3
+            return forward(self, *qkv, attention_masks=torch.ones_like(attention_masks).tril(), **options)
+        rows = kernels.DocumentMasks(torch.arange(len(qkv[0])) % 64, 64)
+        return forward(self, *qkv, attention_metadata=rows, **options)
+
+    monkeypatch.setattr(kernels.DocSDPA, "forward", plain_causal)
     packed_causal = losses_of()
     # In the untrained model the effect is small but far above rounding error (1e-6). Training amplifies it.
     assert abs(packed_causal[0] - packed[0]) > 1e-4

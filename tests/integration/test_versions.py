@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from harness.real_run import REPO, HandStarted, write_config
+from harness.real_run import HandStarted, write_config
 from tests.helpers import held_out_run
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import LighthouseProcess
@@ -21,11 +21,11 @@ from tests.helpers.timeouts import until
 from tests.unit.compat.scenario import hub
 from torchtitan_diloco.util.versions import INSTALL_03, INSTALL_04, TITAN_03
 
-OLD, NEW = os.environ.get("DILOCO_PYTHON_03", str(REPO / ".venv/bin/python")), sys.executable
+OLD, NEW = os.environ.get("DILOCO_PYTHON_03", ""), sys.executable
 
 pytestmark = pytest.mark.skipif(
-    TITAN_03 or not Path(OLD).exists(),
-    reason="needs TorchTitan 0.4 or 0.5 here, and 0.3 in .venv or DILOCO_PYTHON_03",
+    TITAN_03 or not OLD,
+    reason="needs TorchTitan 0.4 or 0.5 here, and the Python of an environment with 0.3 in DILOCO_PYTHON_03",
 )
 
 SMALL = "model.dim=32 model.n_heads=4 model.n_kv_heads=2 model.head_dim=8 model.ffn_dim=48"

@@ -137,7 +137,7 @@ def case(name: str, size: int, settings: str, marks: Any = (), **options: bool) 
             "parallelism.fsdp_reshard_after_forward=never activation_checkpoint.mode=selective",
         ),
         case("gossip", 1, f"{SMALL} semi_sync.gossip.js_probe_every=1 island.rewarm_steps=0"),
-        case("experts", 1, EXPERTS, pytest.mark.titan03),
+        case("experts", 1, EXPERTS),
         *([] if TITAN_03 else [case("per-pass", 1, SMALL, per_pass=True)]),
     ],
 )
@@ -168,12 +168,11 @@ def job_that_loses_its_gradients(*, run: str) -> str:
         lambda optimizer, *_: kept.extend(p.grad for group in optimizer.param_groups for p in group["params"])
     )
     with pytest.raises(NotLearning) as raised:
-        job(run=run, settings=f"{SMALL} training.disable_cuda_graphs=false")
+        job(run=run, settings=f"{SMALL} training.disable_cuda_graphs=false", per_pass=not TITAN_03)
     return str(raised.value)
 
 
 @pytest.mark.ci
-@pytest.mark.titan03
 def test_without_reattached_gradients_the_island_stops_in_the_next_step(on_simulator, new_run):
     run = new_run("graphs")
     message = on_simulator(job_that_loses_its_gradients, run=str(run))
