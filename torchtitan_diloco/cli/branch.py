@@ -5,19 +5,22 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import tyro
 
 from torchtitan_diloco.cli import PROGRAM
 from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
 from torchtitan_diloco.cli.sources import is_url
+from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
-from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.validation.timeouts import is_queued
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import needs_hub
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.workflows.init.branch import Branch
 
 
 @dataclass(kw_only=True, slots=True)
@@ -25,8 +28,9 @@ class BranchOptions:
     """Write the TOML file of a branch, which trains on from a milestone while the run goes on.
 
     Run it in the hub's folder or, with a Lighthouse, at a site. The branch gets the name of its file, its own port, and
-    the mixture in effect without later stages. It uses the sites' corpora and credentials. The milestone is linked to the
-    folder NAME.origin, so the run's pruning does not affect the branch. The command prints the steps that start the branch.
+    the mixture in effect. A cooldown has no later stages. The branch uses the sites' corpora and credentials. The milestone
+    is linked to the folder NAME.origin, so the run's pruning does not affect the branch. The command validates the file, and
+    prints the steps that start the branch.
     """
 
     run: Annotated[str, tyro.conf.Positional, shown("RUN")]
@@ -78,8 +82,8 @@ def main(argv: Sequence[str]) -> int:
         seq_len=options.seq_len,
         port=options.port,
     )
-    branch, remarks = write_branch(Path(options.run), request)
-    print(f"Wrote {options.output}.", *remarks, "", sep="\n")
+    branch = write_branch(Path(options.run), request)
+    print(f"Wrote {options.output}.", *branch.remarks, "", sep="\n")
     _prepare_start(branch)
     return 0
 
@@ -96,10 +100,10 @@ def _tokens(option: str, text: str | None) -> int | None:
     return tokens
 
 
-def _prepare_start(branch: Resolved) -> None:
-    """Print the commands that start the branch. In the hub's folder, also write the sites' files."""
-    config = branch.config
-    file = shlex.quote(str(branch.path))
+def _prepare_start(branch: "Branch") -> None:
+    """Print the warnings and the commands that start the branch. In the hub's folder, also write the sites' files."""
+    config = branch.resolved.config
+    file = shlex.quote(str(branch.resolved.path))
     if (
         needs_hub(config)
         and (config.transport.urls or config.transport.traits.hub_files)
@@ -107,8 +111,10 @@ def _prepare_start(branch: Resolved) -> None:
     ):
         from torchtitan_diloco.cli.hub import init_from_file
 
-        init_from_file(branch.path)
-    elif is_queued(config) or config.transport.urls or config.lighthouse.address:
+        init_from_file(branch.resolved.path)  # it prints the warnings that concern a hub's host
+        return
+    print_findings(branch.warnings)
+    if is_queued(config) or config.transport.urls or config.lighthouse.address:
         server = "hub serve" if needs_hub(config) else "lighthouse"
         origin = shlex.quote(config.checkpoint.initial_load_path or "")
         print(

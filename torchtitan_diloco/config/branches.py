@@ -5,7 +5,7 @@ did is the user's choice for the branch, so its amendment is not inherited.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -168,14 +168,23 @@ def _inherit_lr_scale(found: Inheritance, scale: float, point: BranchPoint, lr: 
     elif lr == trained:
         found.changes[LR_SCALE] = [1.0, scale]
         found.in_file.append(f"optimizer.lr = {trained * scale:g}")
-    elif not math.isclose(lr, trained * scale, rel_tol=1e-5):
-        found.warnings.append(
-            Finding(
-                f"the run's learning rate was amended to {trained * scale:g}, and the branch sets optimizer.lr = {lr:g}, "
-                f"which is used without the factor of {scale:g}",
-                f"set it to {trained * scale:g} to follow the run",
-            )
-        )
+    else:
+        found.warnings += _lost_lr_scale(lr, trained * scale, scale, point)
+
+
+def _lost_lr_scale(lr: float, peak: float, scale: float, point: BranchPoint) -> Iterator[Finding]:
+    """Warn unless a branch's ``lr`` is the run's amended ``peak`` rate, or the rate that the run has at the origin."""
+    last = peak * point.schedule_factor(point.progress(0))
+    if any(math.isclose(lr, rate, rel_tol=1e-4) for rate in (peak, last)):
+        return
+    remedy = f"set it to {peak:g} to follow the run"
+    if last != peak:
+        remedy += f"'s schedule, or to {last:g} for a decay that begins at the run's last rate"
+    yield Finding(
+        f"the run's learning rate was amended to {peak:g}, and the branch sets optimizer.lr = {lr:g}, which is used "
+        f"without the factor of {scale:g}",
+        remedy,
+    )
 
 
 def _inherit_batch_scale(found: Inheritance, scale: int, own: BranchSettings) -> None:

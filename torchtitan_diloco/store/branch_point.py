@@ -24,7 +24,7 @@ from torchtitan_diloco.outer.history.amendments import (
 from torchtitan_diloco.outer.history.in_effect import settings_in_effect
 from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
 from torchtitan_diloco.outer.history.sources import run_names
-from torchtitan_diloco.outer.history.stages import Plan, due_stages
+from torchtitan_diloco.outer.history.stages import Plan, due_stages, later_stages
 from torchtitan_diloco.outer.samples.assignment import split
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.spec import MANIFEST
@@ -166,6 +166,11 @@ class BranchPoint:
         origin = origin_of(self.stored.description.get("outer", {})) or UNKNOWN_ORIGIN
         return due_stages(plan, self.amendments, self.merged_tokens() or 0, origin.tokens) if plan else []
 
+    def later_stages(self, plan: Plan) -> Plan:
+        """Return the stages of a plan that the run has yet to begin."""
+        origin = origin_of(self.stored.description.get("outer", {})) or UNKNOWN_ORIGIN
+        return later_stages(plan, self.amendments, origin.tokens)
+
     def settings(self) -> Mapping[str, Any]:
         """Return the settings in the model record, which releases before 0.4.0 do not write. Raises UserError."""
         record = ModelRecord.read(self.stored.folder, self.stored.files, SETTING, tokenizer=False)
@@ -181,6 +186,11 @@ class BranchPoint:
     def schedule(self) -> Schedule | None:
         """Return the run's learning-rate schedule, if it is recorded. Raises UserError."""
         return Schedule.of(self.settings(), self.budget())
+
+    def schedule_factor(self, progress: int) -> float:
+        """Return the share of its peak rate that the run's schedule has reached, at this run ``progress``."""
+        schedule = self.schedule()
+        return schedule.rate(schedule.position(progress, self.merged_tokens())) if schedule else 1.0
 
     def lr_scale(self) -> float:
         """Return the factor that amendments have put on the schedule."""

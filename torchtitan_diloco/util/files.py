@@ -10,6 +10,7 @@ import mmap
 import os
 import re
 import shutil
+import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -144,6 +145,24 @@ def _is_torn(path: Path) -> bool:
     with open(path, "rb") as file:
         file.seek(-1, os.SEEK_END)
         return file.read(1) != b"\n"
+
+
+def mode_of_copy(source: Path, folder: Path) -> int:
+    """Return the mode with which a new file in ``folder`` shows its content to nobody who cannot read ``source``.
+
+    Its owner can edit it. If either path cannot be examined, nobody else can read it.
+    """
+    private = stat.S_IRUSR | stat.S_IWUSR
+    try:
+        original = source.stat()
+        parent = folder.stat()
+    except OSError:
+        return private
+    mode = original.st_mode & 0o666 | private
+    group = parent.st_gid if parent.st_mode & stat.S_ISGID else os.getegid()
+    if group != original.st_gid:  # the members of the copy's group were among the original's other users
+        mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3
+    return mode
 
 
 def write_whole(

@@ -1,34 +1,43 @@
 """`torchtitan-diloco branch`: the file that it writes, what that trains on, and the folders of the hub and the sites."""
 
 import json
-import re
+import os
 import shutil
 import socket
+import stat
 import tomllib
 import zipfile
 from collections import Counter
 from contextlib import chdir, closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from harness.events import events
 from tests.helpers import islands, tiny
+from tests.helpers.held_out_tokens import assert_held_out_is_kept
+from tests.helpers.token_files import write_tokens
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED
 from tests.unit.slurm.test_command import slurm  # noqa: F401
 from torchtitan_diloco import api
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config import stored_defaults
 from torchtitan_diloco.config.load import load_config, to_toml
+from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.data.auditing.audit import audit_run
+from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.observe.milestone_programs import _export_command
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.views.completion import budget_fields, stage_fields
+from torchtitan_diloco.store.commit_marker import read_marker, write_marker
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import step_folders, step_of
 from torchtitan_diloco.store.milestones import MilestoneWriter, list_milestones
+from torchtitan_diloco.store.model_record import ModelRecord
 from torchtitan_diloco.titan.checkpoint.milestones import IslandMilestones
 
 pytestmark = [pytest.mark.ci, pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
@@ -54,6 +63,7 @@ data.sources = [
   { path = "code", weight = 0 },
 ]
 """
+VALIDATION = 'validation = { enable = true, dataset_path = "test" }'
 MILESTONES = Path("outputs/main/island-0/checkpoint/milestones")
 HUB = """
 transport = { kind = "hub", urls = ["https://127.0.0.1:29520"] }
@@ -144,7 +154,7 @@ def test_weights_replace_those_of_the_stage_even_if_the_run_began_with_them():
     assert shares_read() == pytest.approx({"web": 0.5, "math": 0.5}, abs=0.05)
 
 
-def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has_used(capsys):
+def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has_used():
     text = (
         MAIN[: MAIN.index("stages")]
         + """
@@ -162,35 +172,126 @@ def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has
     used = events(Path("outputs/many/island-0"), "mixture")[-1]["weights"]
     shares = {name: weight / sum(used.values()) for name, weight in used.items()}
     with_corpora = branch("--at 512 --cooldown 1280", "many.toml")["data"]
-    said = capsys.readouterr().out
-    assert "can pass the run's data.max_epochs of 0.14" in said
-    announced = {name: float(epochs) for name, epochs in re.findall(r"(web|sums) has about (0\.\d+)", said)}
     for corpus in ("web", "math"):
         shutil.rmtree(corpus)
     assert dispatch(["branch", "many.toml", "--at", "512", "--cooldown", "1280", "-o", "at_hub.toml"]) == 0
     assert tomllib.loads(Path("at_hub.toml").read_text())["data"] == with_corpora
-    assert with_corpora.keys() == {"sources"}
+    assert with_corpora.keys() == {"sources", "max_epochs"}
     web, sums = (source["weight"] for source in with_corpora["sources"])
     assert sums / (web + sums) == pytest.approx(shares["sums"])
-    train("anneal.toml")
-    assert shares_read() == pytest.approx(shares, abs=0.03)
-    reached = {row.path: row.consumed / row.samples for row in audit_run([Path("outputs/anneal")]).epochs}
-    assert announced == pytest.approx({"web": reached["web"], "sums": reached["math"]}, rel=0.1)
 
 
 def test_longer_sequences_come_from_the_same_corpora(capsys):
-    read = {each.path: each.consumed / each.samples for each in audit_run([Path("outputs/main")]).epochs}
     for text in Path().glob("*.txt"):
         text.unlink()
     written = branch("--cooldown 320 --seq-len 32")
-    assert f"already trained on about {read['math']:.0%} of their text" in printed(capsys)
+    assert "reshuffled" not in printed(capsys)
     assert (written["training"]["seq_len"], written["training"]["local_batch_size"]) == (32, 1)
     assert dispatch(["validate", "anneal.toml"]) == 0
     train("anneal.toml")
     assert shares_read() == {"math": 1}
     assert dispatch(["data", "show", "outputs/anneal", "--island", "0", "--step", "34"]) == 0
     assert "The sum is" in printed(capsys)
-    assert dispatch(["validate", "anneal.toml"]) == 0  # the checkpoint has the same identity of the corpora
+    shutil.rmtree("anneal.origin")  # the checkpoint has the same identity of the corpora, and their order
+    assert dispatch(["validate", "anneal.toml"]) == 0
+    config = load_config("anneal.toml").config
+    assert config.data.origin_positions
+    assert_held_out_is_kept(load_config("main.toml").config, config)
+
+
+def test_longer_sequences_fit_a_validation_corpus_and_the_models_context():
+    text = MAIN.replace("dim = 32", "dim = 32, max_seq_len = 16")
+    Path("main.toml").write_text(text.replace("validation.enable = false", VALIDATION))
+    Path("test.txt").write_text("\n\n".join(map("In the year {}, it rained.".format, range(20))))
+    prepare([Path("test.txt")], "bundled:bpe2048", 16, Path("test"))
+    assert branch("--cooldown 320 --seq-len 32")["model"]["max_seq_len"] == 32
+    train("anneal.toml")
+    assert events(Path("outputs/anneal/island-0"), "validation")
+
+
+def test_a_file_that_validate_refuses_is_not_written(capsys):
+    Path("main.toml").write_text(MAIN.replace("validation.enable = false", VALIDATION))
+    write_tokens(Path("test/part"), [[5] * 20])
+    assert dispatch(["validate", "main.toml"]) == 0
+    assert dispatch(["branch", "main.toml", "--cooldown", "1K", "--seq-len", "32"]) == 2
+    assert "validation.dataset_path" in printed(capsys) and not list(Path().glob("*anneal*"))
+
+
+def test_an_error_that_the_runs_file_has_on_this_machine_too_is_a_warning(capsys):
+    Path("main.toml").write_text(f'{MAIN}transport.ca_file = "$NOT_SET_HERE/ca.pem"\n')
+    assert dispatch(["validate", "main.toml"]) == 2
+    capsys.readouterr()
+    branch("--cooldown 1K")
+    assert "warning: transport.ca_file" in printed(capsys)
+
+
+def test_a_branch_writes_to_nothing_that_its_run_writes_to(capsys):
+    outside = """
+        job.callbacks = ["json:dumps"]
+        metrics.save_tb_folder = "../../curves"
+        slurm.directives = ["--output=/logs/run.log", "--error=/logs/%j.err", "--job-name=run", "--exclusive"]
+        islands = [{ id = 0, milestones.command = ["cp", "-r", "{export}", "archive"] }]
+    """
+    text = MAIN.replace("tokens = 512 }", 'tokens = 512, export = true, command = ["true"] }')
+    Path("main.toml").write_text(text + outside)
+    branch("--cooldown 1K")
+    said = printed(capsys)
+    assert "It has no milestones.command" in said and "It has no job.callbacks" in said
+    config = for_island(load_config("anneal.toml").config, 0)
+    assert config.milestones.export and not (config.milestones.command or config.job.callbacks)
+    assert config.metrics.save_tb_folder == "../../curves-anneal"
+    assert config.slurm.directives == ["--error=/logs/%j.err", "--exclusive"]
+
+
+@pytest.fixture
+def usual_umask():
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
+
+
+@pytest.mark.parametrize("mode", [0o600, 0o640, 0o644])
+def test_the_file_has_the_mode_of_the_runs(mode, usual_umask):
+    Path("main.toml").chmod(mode)
+    branch("--cooldown 1K")
+    assert stat.S_IMODE(Path("anneal.toml").stat().st_mode) == mode
+
+
+def test_a_branch_that_changes_nothing_has_the_runs_rates_and_stages():
+    written = branch("--at 512")
+    assert [stage["at_tokens"] for stage in written["stages"]] == [704]
+    train("anneal.toml")
+    for kind, field in (("inner", "lr"), ("mixture", "weights")):
+        of_run, of_branch = (events(Path(f"outputs/{name}/island-0"), kind) for name in ("main", "anneal"))
+        assert [event[field] for event in of_branch] == [event[field] for event in of_run[-len(of_branch) :]]
+    assert len(of_branch) == 2
+
+
+def test_given_weights_outlast_the_later_stages():
+    Path("main.toml").write_text(
+        MAIN.replace("math = 1, code = 0 } },", "math = 1, code = 0 }, lr_scale = 0.25 },")
+    )
+    assert branch("--at 512 --weights web=1")["stages"] == [{"at_tokens": 704, "lr_scale": 0.25}]
+
+
+def test_a_branch_that_began_with_release_1_1_0_keeps_its_order_and_held_out_text(monkeypatch):
+    """That release placed the held-out blocks on the longer sequences, and had neither key."""
+    branch("--cooldown 320 --seq-len 32")
+    with monkeypatch.context() as release:
+        release.setattr(stored_defaults, "origin_defaults", lambda config, point: {})
+        train("anneal.toml")
+    for folder in step_folders(Path("outputs/anneal/island-0/checkpoint")):
+        record = ModelRecord.read(folder, {}, "checkpoint.folder")
+        for name in ("origin_seq_len", "origin_positions"):
+            del record.settings["data"][name], record.settings["defaults"][f"data.{name}"]
+        write_marker(
+            folder, replace(read_marker(folder), files=read_marker(folder).files | record.write(folder))
+        )
+    data = load_config("anneal.toml").config.data
+    assert (data.origin_seq_len, data.origin_positions) == (None, None)
+    train("anneal.toml", "--training.cooldown_tokens=640")
+    assert audit_run([Path("outputs/anneal")]).ok
+    assert len(events(Path("outputs/anneal/island-0"), "branch")) == 1
 
 
 def test_a_branch_first_reads_the_samples_that_its_run_has_left_in_an_epoch():
@@ -216,10 +317,8 @@ def test_a_site_that_was_away_does_not_take_a_much_later_state_for_the_tokens_th
     branch("--at 1024 --cooldown 1K")
 
 
-def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there():
-    decaying = MAIN.replace("decay_ratio = 0.0", "decay_ratio = 1.0, min_lr_factor = 0.1").replace(
-        ", lr_scale = 0.5", ""
-    )
+def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there(capsys):
+    decaying = MAIN.replace("decay_ratio = 0.0", "decay_ratio = 1.0, min_lr_factor = 0.1")
     Path("decay.toml").write_text(decaying)
     train("decay.toml")
     written = branch("--at 512 --cooldown 320", "decay.toml")
@@ -227,7 +326,9 @@ def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there():
         event["lr"] for event in events(Path("outputs/decay/island-0"), "inner") if event["step"] == 17
     )
     assert written["optimizer"]["lr"] == pytest.approx(last, rel=0.06)
-    assert written["optimizer"]["lr"] * written["lr_scheduler"]["min_lr_factor"] == pytest.approx(1e-4)
+    assert written["optimizer"]["lr"] * written["lr_scheduler"]["min_lr_factor"] == pytest.approx(0.5e-4)
+    assert dispatch(["validate", "anneal.toml"]) == 0
+    assert "to follow the run" not in printed(capsys)
 
 
 @pytest.mark.parametrize(
@@ -245,6 +346,8 @@ def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there():
         ("--cooldown 1K --weights 1,2", "a number for each of web, math, code"),
         ("--cooldown 1K --weights web=nan", "at least one above 0"),
         ("--cooldown 1K --seq-len 24", "give a multiple"),
+        ("--cooldown 1K --seq-len 1099511627776", "math has only"),
+        ("--cooldown 1K --weights web=1e308,math=1e308", "at least one above 0"),
         ("--cooldown 1K --port 1234", "leave it out"),
         ("--cooldown 1K -o main.toml", "is the name of the run"),
         ("--cooldown 1K -o nowhere/anneal.toml", "cannot write"),

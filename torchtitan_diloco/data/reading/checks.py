@@ -20,6 +20,7 @@ from torchtitan_diloco.data.reading.listed import GUIDE
 from torchtitan_diloco.data.site.progress import is_unprepared
 from torchtitan_diloco.errors import Finding, UserError
 
+_VALIDATION = "validation.dataset_path"
 _TEXT_SUFFIXES = frozenset({".txt", ".jsonl", ".parquet"})
 
 
@@ -47,6 +48,7 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
                 check_fits(manifest, path, tokenizer, seq_len)
             else:
                 check_seq_len(manifest, path, seq_len)
+            _require_validation_sequence(config, setting, manifest.counts.tokens)
         except UserError as error:
             yield Finding.of(error)
 
@@ -152,6 +154,16 @@ def _check_token_files(config: RunConfig, path: str, setting: str) -> None:
     tokenizer = config.model.hf_assets_path
     if os.access(assets.resolve(tokenizer) / "tokenizer.json", os.R_OK):
         require_tokenizer(files, vocabulary_of(tokenizer), tokenizer, setting)
+    _require_validation_sequence(config, setting, sum(file.tokens for file in files) - 1)
+
+
+def _require_validation_sequence(config: RunConfig, setting: str, inputs: int) -> None:
+    """Raise UserError if the corpus in ``setting`` is that of the validation, and its ``inputs`` fill no sequence."""
+    if setting == _VALIDATION and inputs < config.training.seq_len:
+        raise UserError(
+            f"{setting}: {config.validation.dataset_path} has fewer tokens than one sequence of training.seq_len "
+            f"{config.training.seq_len}; give a larger corpus"
+        )
 
 
 def _refuses_suspects(config: RunConfig, path: str) -> bool:
@@ -309,4 +321,4 @@ def _corpora(
         if not without(config, source):
             yield f"data.sources[{i}].path", typical_part(source.path)
     if config.validation.enable and config.validation.dataset_path:
-        yield "validation.dataset_path", config.validation.dataset_path
+        yield _VALIDATION, config.validation.dataset_path

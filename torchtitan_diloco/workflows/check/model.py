@@ -136,8 +136,12 @@ def shape_problems(config: RunConfig, shape: Shape) -> Iterator[Finding]:
             "set it to at least as many",
         )
     if 0 < shape.max_seq_len < config.training.seq_len:
+        longer = ", or raise model.max_seq_len" if shape.name and not shape.experts else ""
+        if config.model.hf_fields:
+            longer = ", or raise max_position_embeddings in the model's config.json"
         yield Finding(
-            "training.seq_len: exceeds the model's context length", f"set it to at most {shape.max_seq_len}"
+            "training.seq_len: exceeds the model's context length",
+            f"set it to at most {shape.max_seq_len}{longer}",
         )
     if shape.tie_embeddings and config.parallelism.pipeline_parallel_degree > 1:
         yield Finding(

@@ -93,6 +93,7 @@ class Draft:
         command: The shell lines that run it.
         files: The contents of other files that it needs, such as a new tokenizer's.
         token: Where to make the run's token, unless that file exists.
+        mode: The permissions of ``output``, less the umask.
         remarks: Lines that tell the user what was found and chosen.
     """
 
@@ -102,6 +103,7 @@ class Draft:
         self.command = lines[0].removeprefix("# ")
         self.files: dict[Path, str] = {}
         self.token: Path | None = None
+        self.mode = 0o666
         self.remarks: list[str] = []
         self._recipe = recipe
         self._document = tomli.loads(recipe)
@@ -181,7 +183,7 @@ class Draft:
                         continue
                     if path != self.output:
                         path.parent.mkdir(exist_ok=True)
-                    path.touch(exist_ok=False)
+                    path.touch(self.mode if path == self.output else 0o666, exist_ok=False)
                     undo.callback(path.unlink)
                     path.write_text(text, encoding="utf-8")
                 except FileExistsError:

@@ -30,7 +30,7 @@ from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.outer.history.stages import as_written, describe_plan
 from torchtitan_diloco.store.folder import ANY_STEP, RunPaths, island_name
-from torchtitan_diloco.util.files import lock_file, write_whole
+from torchtitan_diloco.util.files import lock_file, mode_of_copy, write_whole
 from torchtitan_diloco.util.versions import installed, torchft_version
 
 logger = logging.getLogger(__name__)
@@ -181,10 +181,10 @@ class RunFolder:
                 if folder.exists():
                     shutil.rmtree(folder)
 
-    def write(self, config_text: str, run: dict[str, Any]) -> None:
-        """Write config.toml and run.json, each atomically. Raise UserError on an I/O error."""
+    def write(self, config_text: str, run: dict[str, Any], mode: int = 0o666) -> None:
+        """Write config.toml with this ``mode``, and run.json, each atomically. Raise UserError on an I/O error."""
         try:
-            write_whole(self._paths.config, [config_text.encode()])
+            write_whole(self._paths.config, [config_text.encode()], mode=mode)
             write_whole(self._paths.launch_record, [f"{json.dumps(run, indent=2)}\n".encode()])
         except OSError as error:
             self.abandon()
@@ -198,14 +198,14 @@ class RunFolder:
         """
         began = self._now()
         paths = (self._paths.config, self._paths.launch_record)
-        files = {path: path.read_bytes() for path in paths if path.is_file()}
+        files = {path: (path.read_bytes(), mode_of_copy(path, self.path)) for path in paths if path.is_file()}
         try:
             yield
         except UserError:
             with suppress(OSError):  # the islands' error is what the user needs to see
                 if not any(e["event"] in _TAKING_PART and e["t"] >= began for e in run_events(self.path)):
-                    for path, content in files.items():
-                        write_whole(path, [content])
+                    for path, (content, mode) in files.items():
+                        write_whole(path, [content], mode=mode)
             raise
 
     def abandon(self) -> None:

@@ -41,6 +41,7 @@ from torchtitan_diloco.store.folder import (
 from torchtitan_diloco.store.hub_state import set_aside
 from torchtitan_diloco.store.milestone_progress import command_failure_in, forget_command
 from torchtitan_diloco.store.rollbacks import requested_rollbacks
+from torchtitan_diloco.util.files import mode_of_copy
 from torchtitan_diloco.util.network import is_loopback, split_address
 from torchtitan_diloco.util.process import adopt_orphans, children_of
 from torchtitan_diloco.workflows.check import findings
@@ -255,7 +256,7 @@ def _prepare_folder(
     )
     if word := _prepare_hub(config, str(record["run_id"]), decision):
         say(console, word)
-    folder.write(config_text, record)
+    folder.write(config_text, record, mode_of_copy(request.resolved.path, folder.path))
     return str(record["run_id"])
 
 

@@ -11,6 +11,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.amendment_requests import ask
+from torchtitan_diloco.util.files import mode_of_copy
 from torchtitan_diloco.workflows.run import folder as folder_module
 from torchtitan_diloco.workflows.run.folder import (
     DataIdentity,
@@ -304,3 +305,22 @@ def test_edited_stages_are_refused_until_amend_has_sent_them(tmp_path, monkeypat
         decide(folder, edited, fresh=False)
     ask(island, "2", {"stages": plan_of(edited)})
     assert decide(folder, edited, fresh=False).plan is Plan.CONTINUE
+
+
+def test_the_settings_of_a_private_file_stay_private_after_a_refused_start(tmp_path: Path) -> None:
+    (file := tmp_path / "run.toml").touch(0o600)
+    folder = RunFolder(tmp_path / "run")
+    folder.write("a = 1\n", {}, mode_of_copy(file, folder.path))
+    with pytest.raises(UserError), folder.restored_if_refused():
+        raise UserError("refused")
+    folder.close()
+    assert (folder.path / "config.toml").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_copy_in_another_group_is_closed_to_that_group(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "run.toml").touch()
+    file.chmod(0o440)
+    monkeypatch.setattr(os, "getegid", lambda: file.stat().st_gid + 1)
+    assert mode_of_copy(file, tmp_path) == 0o600

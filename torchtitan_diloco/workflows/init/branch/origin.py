@@ -1,16 +1,18 @@
-"""Choose the milestone or checkpoint from which a branch starts."""
+"""Choose the milestone or checkpoint from which a branch starts, and name it in the branch's file."""
 
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.parsing.expansion import escape
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import RunPaths
 from torchtitan_diloco.store.milestones import tokens_in
+from torchtitan_diloco.workflows.init.branch.document import BranchDraft
 
 if TYPE_CHECKING:
     from torchtitan_diloco.workflows.export.checkpoints import Checkpoint
@@ -64,6 +66,15 @@ def choose_origin(config: RunConfig, at: int | None, step: int | None) -> Origin
     listed = ", ".join(f"{tokens:,} tokens (step {progress})" for tokens, progress in kept)
     remedy = f"there are {listed}" if kept else "run the command at a site that has a checkpoint"
     raise UserError(f"{option}: this machine has no such state of the run; {remedy}")
+
+
+def start_from(draft: BranchDraft, origin: Origin, pin: Path) -> BranchPoint:
+    """Let the branch continue from the ``pin`` of its origin, and return that state. Raises UserError."""
+    draft.command = f"A branch of the run {draft.run.job.name}, from {origin.title}"
+    draft.remarks.insert(0, f"The branch starts from {origin.title}, which is now also in {pin}.")
+    draft.replace("checkpoint.initial_load_path", escape(str(pin)), "every site needs this folder")
+    draft.replace("checkpoint.initial_load_model_only", False)
+    return BranchPoint.read(pin)
 
 
 def _stored(config: RunConfig) -> tuple[list[Origin], list[Origin]]:

@@ -19,6 +19,9 @@ FIRST_PORT = 29521
 """Where the search begins if the run has a privileged port, such as 443."""
 LAST_PORT = 65535
 
+_OF_ONE_JOB = re.compile(r"%[0-9]*[jJAx]")
+"""The parts of a log file's name that Slurm replaces by the job's id or name."""
+
 
 def move_apart(draft: BranchDraft, port: int | None) -> None:
     """Change every address and folder that does not follow ``job.name``. Raises UserError."""
@@ -33,15 +36,28 @@ def move_apart(draft: BranchDraft, port: int | None) -> None:
 
     for key in ("hub.dir", "transport.dir"):
         draft.change(key, renamed)
-    for key in ISLAND_OUTPUTS:  # a relative path is below the island's own folder
-        draft.change(key, lambda path: renamed(path) if path.startswith(("/", "~", "$")) else path)
+    for key in ISLAND_OUTPUTS:
+        draft.change(key, lambda path: path if _is_in_island_folder(path) else renamed(path))
+    for key in ("slurm.directives", "slurm.publish_directives", "slurm.prepare_directives"):
+        draft.change(key, lambda options: [option for option in options if not _names_the_run(option)])
     draft.change("hub.spools", lambda folders: list(map(renamed, folders)))
     draft.change("hub.mirrors", lambda mirrors: list(map(own_mirror, mirrors)))
-    draft.drop("alerts.ping_file")  # the branch's pings would hide an outage of the run
     if needs_hub(draft.run):
         _move_hub(draft, port)
     else:
         _move_lighthouse(draft, port)
+
+
+def _is_in_island_folder(path: str) -> bool:
+    return not path.startswith(("/", "~", "$")) and ".." not in Path(path).parts
+
+
+def _names_the_run(option: str) -> bool:
+    """Return whether an option of sbatch would give the branch's jobs the name or the log file of the run's."""
+    if option.startswith(("--job-name", "-J")):
+        return True
+    is_log = option.startswith(("--output", "--error", "-o", "-e"))
+    return is_log and not _OF_ONE_JOB.search(option)
 
 
 def _move_hub(draft: BranchDraft, port: int | None) -> None:
@@ -71,6 +87,7 @@ def _move_lighthouse(draft: BranchDraft, port: int | None) -> None:
     place = host_and_port(moved) if moved else next(filter(None, places), None)
     if place is None:
         _require_no_port(port)
+        draft.drop("island.port")
         return
     chosen = _choose_port(draft, port, place[1], 1)
     draft.change("lighthouse.address", lambda address: address and _at_port(moved or address, chosen))

@@ -1,7 +1,6 @@
 """Give a branch its length, the decay of its learning rate, and the fade of its outer momentum."""
 
 import math
-from pathlib import Path
 
 from torchtitan_diloco.config.branches import MIN_COOLDOWN_STEPS
 from torchtitan_diloco.config.resolved import ABSENT
@@ -14,13 +13,12 @@ FADE = "semi_sync.outer.fade_ratio"
 
 
 def set_length(
-    draft: BranchDraft, point: BranchPoint, progress: int, tokens: int | None, steps: int | None, trial: Path
+    draft: BranchDraft, point: BranchPoint, progress: int, tokens: int | None, steps: int | None
 ) -> None:
     """Add a cooldown of these ``tokens`` or ``steps``. With neither, the branch ends where its run does.
 
     Args:
         progress: The run's steps at the origin.
-        trial: A scratch file through which the draft is resolved.
 
     Raises:
         UserError: The length does not fit the run.
@@ -50,15 +48,12 @@ def set_length(
         share = steps / positions
         start = progress
         draft.put("lr_scheduler.decay_ratio", share)
-    draft.drop("training.steps")
-    draft.put("training.steps", positions)
+    draft.replace("training.steps", positions)
     if draft.run.lr_scheduler.warmup_steps > start:
-        draft.drop("lr_scheduler.warmup_steps")
-        draft.put("lr_scheduler.warmup_steps", start)
-    _start_from_last_rate(draft, point, progress, merged)
-    if draft.load(trial).config.semi_sync.outer.adaptive:
-        draft.drop(FADE)
-        draft.put(FADE, float(f"{share:.6g}"), "the cooldown's share of the whole run")
+        draft.replace("lr_scheduler.warmup_steps", start)
+    _start_from_last_rate(draft, point, progress)
+    if draft.resolve().config.semi_sync.outer.adaptive:
+        draft.replace(FADE, float(f"{share:.6g}"), "the cooldown's share of the whole run")
     length = f"{tokens:,} tokens" if tokens else f"{steps:,} steps"
     draft.remarks.append(f"Its learning rate decays over {length}.")
 
@@ -80,24 +75,24 @@ def _keep_length(draft: BranchDraft, point: BranchPoint, progress: int, merged: 
         option = "--cooldown" if merged else "--cooldown-steps"
         raise UserError(f"{option} is missing, and the run leaves the branch no length of its own; give one")
     if merged and budget != training.tokens:  # `amend` has raised it
-        draft.drop("training.tokens")
-        draft.put("training.tokens", budget)
+        draft.replace("training.tokens", budget)
     draft.remarks.append("It keeps the run's length and learning-rate schedule.")
 
 
-def _start_from_last_rate(draft: BranchDraft, point: BranchPoint, progress: int, merged: int | None) -> None:
+def _start_from_last_rate(draft: BranchDraft, point: BranchPoint, progress: int) -> None:
     """Let the decay begin at the rate that the run's schedule has reached, and end at its final one."""
-    schedule = point.schedule()
-    rate = schedule.rate(schedule.position(progress, merged)) if schedule else 1.0
+    rate = point.schedule_factor(progress)
     least = draft.run.lr_scheduler.min_lr_factor
     if rate <= 0:
         raise UserError(
             "the run's learning rate has decayed to 0 at this point; give an earlier one with --at or --step"
         )
     if least and (rate < 1 or least >= 1):
-        draft.drop("lr_scheduler.min_lr_factor")
-        draft.put("lr_scheduler.min_lr_factor", least / rate if least < rate else 0.0)
+        draft.replace("lr_scheduler.min_lr_factor", least / rate if least < rate else 0.0)
     if rate < 1:
-        factor = rate * point.lr_scale()  # a branch with another optimizer.lr does not inherit that scale
+        # A branch inherits the scale of an amendment exactly if it has the run's optimizer.lr.
+        factor = rate * point.lr_scale()
+        if math.isclose(factor, 1, rel_tol=1e-5):  # the scale would otherwise apply twice
+            factor = 1 - 1e-5
         draft.put("optimizer.lr", draft.run.optimizer.lr, "the run's rate at the origin")
         draft.change("optimizer.lr", lambda lr: float(f"{lr * factor:.6g}"))

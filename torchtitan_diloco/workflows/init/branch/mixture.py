@@ -1,0 +1,125 @@
+"""Give a branch its mixture and its stages."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
+
+from torchtitan_diloco.config.parsing.reader import island_configs
+from torchtitan_diloco.config.schema.fields import as_data
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stages import stage_names, tables_of, written_plan
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.history.amendments import FILE_PLAN, WEIGHTS
+from torchtitan_diloco.outer.history.stages import describe_weights, plan_in_effect
+from torchtitan_diloco.store.branch_point import BranchPoint
+from torchtitan_diloco.store.model_record import CORPORA
+from torchtitan_diloco.workflows.check.stored_run import weights_at
+from torchtitan_diloco.workflows.init.branch.document import BranchDraft, Table
+
+SOURCES = "data.sources"
+
+
+def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None, *, keeps_stages: bool) -> None:
+    """Write the ``given`` weights, or else those in effect at the origin. Raises UserError.
+
+    Args:
+        keeps_stages: Whether the branch goes through the run's later stages. The ``given`` weights hold in those too.
+    """
+    draft.drop("stages")
+    draft.drop("checkpoint.initial_load_mixture")
+    view = _recording_island(draft.run, point)
+    if not (view.data.sources and view.data.shared):  # each island inherits the weights of its own sources
+        if given is not None:
+            raise UserError(
+                f"--weights: the islands do not share [[{SOURCES}]]; leave it out, and edit the branch's file"
+            )
+        return
+    names = stage_names(view.data.sources)
+    weights = weights_at(view, point) if given is None else _parsed(given, names)
+    if weights is None:
+        raise UserError(
+            f"{SOURCES}: the file lacks a source of the origin's mixture; add it, or give --weights"
+        )
+    by_name = dict(zip(names, weights, strict=True))
+    is_amended = WEIGHTS in point.amended()
+    if is_amended:
+        draft.put("checkpoint.initial_load_mixture", False)
+    if is_amended or given is not None:
+        _write_weights(draft, by_name)
+    read = {name: weight for name, weight in by_name.items() if weight}
+    remark = f"It trains on {describe_weights(read)}"
+    if keeps_stages and (stages := _later_stages(view, point, with_weights=given is None)):
+        draft.put("stages", stages)
+        draft.remarks.append(f"{remark}, and goes through the run's later stages.")
+    else:
+        _drop_unread_sources(draft)
+        draft.remarks.append(f"{remark}.")
+
+
+def _later_stages(run: RunConfig, point: BranchPoint, *, with_weights: bool) -> list[Table]:
+    """Return the tables of the stages that the run has yet to begin, as far as they change anything."""
+    plan = written_plan(run)
+    # `amend --stages` may have outdated the file.
+    plan = plan_in_effect([each for each in point.amendments if each.id != FILE_PLAN], plan)
+    tables = []
+    for stage in tables_of(point.later_stages(plan), run):
+        table = {key: value for key, value in as_data(stage).items() if value}
+        if not with_weights:
+            table.pop("weights", None)
+        if table.keys() != {"at_tokens"}:
+            tables.append(table)
+    return tables
+
+
+def _write_weights(draft: BranchDraft, weights: Mapping[str, float]) -> None:
+    """Give the sources of all islands these weights, which go by the names that one of them has."""
+    for table, config in draft.written(SOURCES):
+        names = stage_names(config.data.sources)
+        if not weights.keys() >= set(
+            names
+        ):  # sites may keep the same corpora under other names, in the same order
+            if len(names) != len(weights):
+                raise UserError(
+                    f"{SOURCES}: the islands list different sources; give all of them the same ones"
+                )
+            names = list(weights)
+        for written, name in zip(table["sources"], names, strict=True):
+            written["weight"] = weights[name]
+    draft.drop("data.temperature")  # the weights include its effect
+
+
+def _drop_unread_sources(draft: BranchDraft) -> None:
+    """Remove the sources that were only listed for a later stage, so that the sites need not have them."""
+    for table, config in draft.written(SOURCES):
+        pairs = zip(table["sources"], config.data.sources, strict=True)
+        table["sources"] = [written for written, source in pairs if source.weight or written["weight"]]
+
+
+def _recording_island(run: RunConfig, point: BranchPoint) -> RunConfig:
+    """Return the settings of the island whose paths the origin records most of."""
+    recorded = point.settings().get(CORPORA, {})
+    return max(island_configs(run), key=lambda view: sum(path in recorded for path in view.data.paths))
+
+
+def _parsed(given: str, names: Sequence[str]) -> list[float]:
+    """Parse a number for each source, or NAME=WEIGHT for those that are read."""
+    form = f"give NAME=WEIGHT,... or a number for each of {', '.join(names)}, with at least one above 0"
+    items = [item.rpartition("=") for item in given.split(",")]
+    keys = [name.strip() for name, _, _ in items]
+    if not any(keys) and len(keys) == len(names):
+        keys = list(names)
+    try:
+        numbers = [float(number) for _, _, number in items]
+    except ValueError:
+        numbers = []
+    if not (all(keys) and any(numbers) and all(0 <= number <= 1e9 for number in numbers)):
+        raise UserError(f"--weights {given}: {form}")
+    for key, count in Counter(keys).items():
+        if key not in names:
+            similar = get_close_matches(key, names, n=1)
+            remedy = f"did you mean {similar[0]}?" if similar else f"the sources are {', '.join(names)}"
+            raise UserError(f"--weights: the run has no source {key}; {remedy}")
+        if count > 1:
+            raise UserError(f"--weights: {key} is given twice; keep one of its weights")
+    weights = dict(zip(keys, numbers, strict=True))
+    return [weights.get(name, 0.0) for name in names]
