@@ -1,7 +1,6 @@
-"""Registry functions match the shipped TOML files, and derived settings follow flags."""
+"""Registry functions match the shipped TOML files, and derived settings follow later changes."""
 
 import pytest
-from torchtitan.config import ConfigManager
 
 from torchtitan_diloco import config_registry
 from torchtitan_diloco.config.load import load_again, load_config
@@ -9,14 +8,32 @@ from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.stored_defaults import at_site
 from torchtitan_diloco.outer.spec import HELD_OUT_FROM
 from torchtitan_diloco.store.commit_marker import CommitMarker, write_marker
+from torchtitan_diloco.titan.api import config_of_command_line
+from torchtitan_diloco.titan.attributes import assign
 from torchtitan_diloco.trainer import DiLoCoTrainer
+from torchtitan_diloco.util.versions import TITAN_03
 
 
 @pytest.fixture
 def parse(tmp_path, monkeypatch):
-    """The configuration that TorchTitan's flags give, with the bundled text prepared once."""
+    """Load a recipe as TorchTitan's entry point does. Only 0.3 has flags for ``changes``; later, a function makes them."""
     monkeypatch.chdir(tmp_path)
-    return lambda *flags: ConfigManager().parse_args(["--module", "torchtitan_diloco", *flags])
+
+    def parse(recipe, *flags, changes=None):
+        changes = changes or {}
+        if TITAN_03:
+            flags += tuple(f"--{key}={value}" for key, value in changes.items())
+        monkeypatch.setattr(
+            "sys.argv", ["train", "--module", config_registry.__name__, "--config", recipe, *flags]
+        )
+        config = config_of_command_line()
+        if not TITAN_03:
+            for key, value in changes.items():
+                assign(config, key, value)
+            config.__post_init__()  # as its `build` does
+        return config
+
+    return parse
 
 
 def test_the_registry_holds_every_recipe_without_island_tables():
@@ -26,14 +43,9 @@ def test_the_registry_holds_every_recipe_without_island_tables():
     assert all(callable(getattr(config_registry, name)) for name in shipped)
 
 
-def test_flags_apply_on_top_of_the_shipped_file_and_what_derives_from_them_follows(parse):
-    flags = {
-        "--island.id": "2",
-        "--semi_sync.num_islands": "3",
-        "--semi_sync.sync_every": "7",
-        "--training.steps": "9",
-    }
-    config = parse("--config", "quickstart", *[word for flag in flags.items() for word in flag])
+def test_changes_apply_on_top_of_the_shipped_file_and_what_derives_from_them_follows(parse):
+    changes = {"island.id": 2, "semi_sync.num_islands": 3, "semi_sync.sync_every": 7, "training.steps": 9}
+    config = parse("quickstart", changes=changes)
     shipped = load_config(config_registry.CONFIGS / "quickstart.toml").config
     assert isinstance(config, DiLoCoTrainer.Config)
     assert config.training.seq_len == shipped.training.seq_len
@@ -49,28 +61,24 @@ def test_flags_apply_on_top_of_the_shipped_file_and_what_derives_from_them_follo
 
 def test_missing_input_is_reported_in_one_line(parse, capsys):
     with pytest.raises(SystemExit) as stopped:
-        parse("--config", "llama3_8b")
+        parse("llama3_8b")
     assert stopped.value.code == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("error: ") and "assets/hf/Llama-3.1-8B" in line
 
 
-def test_a_flag_for_a_compared_key_reaches_the_other_islands(parse):
+def test_a_change_of_a_compared_key_reaches_the_other_islands(parse):
     key = "semi_sync.merge.ties_density"
-    assert parse("--config", "quickstart").agreement[key] == 0.1
-    assert parse("--config", "quickstart", f"--{key}", "0.5").agreement[key] == 0.5
+    assert parse("quickstart").agreement[key] == 0.1
+    assert parse("quickstart", changes={key: 0.5}).agreement[key] == 0.5
 
 
 @pytest.mark.ci
-def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples(
-    parse, tmp_path, monkeypatch
-):
+def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples(parse, tmp_path):
     checkpoint = tmp_path / "checkpoint/step-1"  # from before checkpoints had a model record
     checkpoint.mkdir(parents=True)
     write_marker(checkpoint, CommitMarker(step=1, number=1, files={}, states=()))
-    flags = ["--config", "quickstart", "--dump_folder", str(tmp_path)]
-    monkeypatch.setattr("sys.argv", ["train", "--module", "torchtitan_diloco", *flags])
-    flagged = parse(*flags)
+    flagged = parse("quickstart", "--dump_folder" if TITAN_03 else "--output-dir", str(tmp_path))
     assert flagged.agreement[HELD_OUT_FROM] == "blocks"
     resolved = load_config(config_registry.CONFIGS / "quickstart.toml")
     stored = RunDefaults(at_site(resolved.config, tmp_path), DefaultsSource.RUN)

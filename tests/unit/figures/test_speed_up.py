@@ -164,34 +164,33 @@ def test_the_readme_gives_the_speed_up_with_the_recipes_schedule():
 
 
 @pytest.mark.slow
-@pytest.mark.titan03
 def test_the_step_of_the_virtual_clock_has_the_gradients_of_torchtitans_llama(tmp_path):
     import torch
 
     from benchmarks.speed_up.compiled_step import Forward
     from benchmarks.speed_up.workloads import titan_model
+    from torchtitan_diloco.island.tensors import canonical_layout
+    from torchtitan_diloco.titan.model.scoring import whole_logits
 
     file = tmp_path / "large.toml"
     text = arms.LARGE.path.read_text().replace("bfloat16", "float32").replace("= 512", "= 2048")
     file.write_text(text.replace("outputs/speed_up/large/tokenizer", "bundled:bpe2048"))
     model = replace(arms.LARGE, file=str(file))
     llama = titan_model(model.config({}), seed=0)
-    weights = dict(llama.named_parameters())
+    layout = list(canonical_layout([llama]))
+    weights = {part.name: part.of(part.source).detach().requires_grad_() for part in layout}
     inputs, labels = torch.randint(512, (2, 3, 32))
     positions = torch.arange(32).expand(3, -1) % 20  # two documents
-    logits = llama(
-        inputs, positions=positions, attention_masks=llama.get_attention_masks(positions=positions)
-    )
+    logits = whole_logits(llama, llama.config, inputs, positions)
     expected = torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten())
     loss = Forward.of(model, torch.float32).loss(weights, torch.stack([inputs, positions, labels], 1))
     torch.testing.assert_close(loss, expected)
-    torch.testing.assert_close(
-        *(torch.autograd.grad(each, list(weights.values())) for each in (loss, expected))
-    )
+    expected.backward()
+    gradients = torch.autograd.grad(loss, list(weights.values()))
+    torch.testing.assert_close(gradients, tuple(part.of(part.source.grad) for part in layout))
 
 
 @pytest.mark.slow
-@pytest.mark.titan03
 @pytest.mark.usefixtures("in_corpus_folder")
 def test_a_larger_batch_trains_the_same_tokens_in_the_same_time():
     from benchmarks.speed_up import virtual
@@ -203,7 +202,6 @@ def test_a_larger_batch_trains_the_same_tokens_in_the_same_time():
 
 
 @pytest.mark.slow
-@pytest.mark.titan03
 @pytest.mark.usefixtures("in_corpus_folder")
 @pytest.mark.parametrize("method", ["diloco", "decoupled", "gossip"])
 def test_equal_islands_learn_reproducibly_and_merge_all_their_tokens(method):

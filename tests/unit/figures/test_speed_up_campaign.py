@@ -64,7 +64,6 @@ def test_the_lone_site_has_the_outer_step_of_the_file_that_init_writes(relay):
     assert alone.semi_sync.outer == hub.semi_sync.outer
 
 
-@pytest.mark.titan03
 def test_commits_after_the_checkpoint_of_a_restart_do_not_count():
     from benchmarks.speed_up.campaign.final_model import surviving
 
@@ -88,7 +87,6 @@ def test_the_docs_hold_the_tables_of_the_published_results():
 
 @needs_root
 @pytest.mark.sweep
-@pytest.mark.titan03
 @pytest.mark.real_processes
 @pytest.mark.usefixtures("in_corpus_folder")
 @pytest.mark.parametrize("arm", [HUB, LIGHTHOUSE, STOCK], ids=lambda arm: arm.name)
