@@ -17,6 +17,8 @@ POSITIONS = "data.origin_positions"
 
 TOLERANCE = 1e-3
 """Neighboring shards share one entry of `POSITIONS` if their positions differ by at most this share."""
+MOST_ENTRIES = 8192
+"""Islands send their defaults in one message. With more entries, the shards of each source share their mean position."""
 
 
 def origin_defaults(config: RunConfig, point: BranchPoint) -> dict[str, Any]:
@@ -47,11 +49,13 @@ def packed(streams: Mapping[str, int], shards: int) -> dict[str, float]:
         if position:
             by_source[source][shard] = position
     entries: dict[str, float] = {}
+    means: dict[str, float] = {}
     for source, read in by_source.items():
         positions = [read.get(shard, 0) for shard in range(max(shards, max(read) + 1))]
+        means[f"{source}/0-{len(positions) - 1}"] = float(sum(positions) // len(positions))
         for first, last in _similar_ranges(positions):
             entries[f"{source}/{first}-{last}"] = float(min(positions[first : last + 1]))
-    return entries
+    return entries if len(entries) <= MOST_ENTRIES else means
 
 
 def _similar_ranges(positions: Sequence[int]) -> Iterator[tuple[int, int]]:

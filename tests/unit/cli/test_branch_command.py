@@ -209,6 +209,17 @@ def test_longer_sequences_fit_a_validation_corpus_and_the_models_context():
     assert events(Path("outputs/anneal/island-0"), "validation")
 
 
+def test_eval_scores_the_same_held_out_tokens_with_longer_sequences(capsys):
+    branch("--cooldown 320 --seq-len 32")
+    train("anneal.toml")
+    counts = []
+    for name in ("main", "anneal"):
+        capsys.readouterr()
+        assert dispatch(["eval", f"outputs/{name}", "--config", f"{name}.toml", "--json"]) == 0
+        counts.append(json.loads(capsys.readouterr().out)["tokens"])
+    assert counts[0] == counts[1] > 0
+
+
 def test_a_file_that_validate_refuses_is_not_written(capsys):
     Path("main.toml").write_text(MAIN.replace("validation.enable = false", VALIDATION))
     write_tokens(Path("test/part"), [[5] * 20])

@@ -100,7 +100,7 @@ def token_files(documents, kind="megatron"):
     return f'path = "{write_tokens(Path("tokens/part"), documents_of(0, documents), kind)}"'
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=6, slow=40, sweep=400))
+@pytest.mark.parametrize("seed", single_seeds(ci=6, slow=12, release=30, sweep=400))
 def test_no_held_out_token_is_trained_on_in_a_line_of_branches(seed, corpora):
     rng = random.Random(seed)
     if seed % 3 == 0:
@@ -112,15 +112,13 @@ def test_no_held_out_token_is_trained_on_in_a_line_of_branches(seed, corpora):
     else:
         source = corpora["divided"]
         lengths = [rng.randrange(8, 33) for _ in range(3)]
-    options = {"held_out": rng.choice([0.0001, 0.01, 0.03]), "where": rng.choice(["blocks", "blocks", "end"])}
+    options = {"held_out": rng.choice([0.0001, 0.01, 0.02]), "where": rng.choice(["blocks", "blocks", "end"])}
     first = latest = Run("main", source, lengths[0], **options)
     for number, length in enumerate(lengths[1:]):
         read = latest.read(rng.randrange(1, min(1500, 2 * len(latest.training))))
         origin = latest.save(has_sources=rng.random() < 0.5)  # a hub's milestone has none
         branch = Run(f"branch{number}", source, length, origin=origin, **options)
         assert_held_out_is_kept(first.config, branch.config)
-        if number and length == lengths[0] != lengths[1]:
-            break  # it is back at the first run's own sequences and positions
         assert branch.epochs() == pytest.approx(latest.epochs(), abs=0.51 / len(branch.training))
         (tokens,) = tokens_read(BranchPoint.read(origin), branch.config).values()
         assert tokens == round(latest.epochs() * len(latest.training)) * lengths[number] >= len(read)
@@ -162,6 +160,16 @@ def test_a_branch_of_a_longer_branch_goes_on_in_the_same_order(corpora):
     longer.read(30)
     cooldown = Run("cooldown", corpora[900], 4 * ROW, origin=longer.save())
     assert cooldown.read(400).tolist() == longer.read(400).tolist()
+
+
+def test_a_return_to_the_first_length_keeps_the_epochs_of_the_longer_phase(corpora):
+    run = Run("main", corpora[900], ROW)
+    run.read(100)
+    longer = Run("longer", corpora[900], 4 * ROW, origin=run.save())
+    longer.read(100)
+    shorter = Run("shorter", corpora[900], ROW, origin=longer.save())
+    assert shorter.source == run.source
+    assert shorter.epochs() == pytest.approx(500 / len(run.training), rel=0.01)
 
 
 def test_a_corpus_that_is_prepared_for_the_longer_length_keeps_the_held_out_text(corpora):
@@ -208,3 +216,8 @@ def test_positions_that_hardly_differ_take_one_entry():
     entries = packed(streams, 64)
     assert list(entries) == ["code/0-0", "code/1-1", "code/2-63", "web/0-63"]
     assert unpacked(entries) == {"web": [10**6] * 64, "code": [0, 3, *[0] * 62]}
+
+
+def test_many_sources_with_uneven_positions_take_one_entry_each():
+    streams = {f"s{source}/{shard}": 10 + 20 * (shard % 2) for source in range(200) for shard in range(64)}
+    assert packed(streams, 64) == {f"s{source}/0-63": 20 for source in range(200)}

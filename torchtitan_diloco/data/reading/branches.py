@@ -117,15 +117,17 @@ def carry_over(
     warnings: list[str] = []
     for name, source in new.sources.items():
         samples = source["samples"]
-        if name in read and "shards" in source:
+        before = former.get(name, "")
+        # A line of branches may return to an earlier length, under whose name it has older positions.
+        if before != name and before in read:
+            carried |= _at_same_epochs(name, source, read[before], old.sources[before], new.shards)
+            if not source.get("unread_first"):
+                warnings.append(_reshuffled(source, old.sources[before], sum(read[before].values())))
+        elif name in read and "shards" in source:
             carried |= {stream(name, shard): at for shard, at in read[name].items()}
         elif name in read:
             if old.shards != new.shards:
                 carried |= _positions(name, _frontier(read[name], samples, old.shards), samples, new.shards)
-        elif (before := former.get(name, "")) in read:
-            carried |= _at_same_epochs(name, source, read[before], old.sources[before], new.shards)
-            if not source.get("unread_first"):
-                warnings.append(_reshuffled(source, old.sources[before], sum(read[before].values())))
         elif name not in former and gone & old.sources.keys():
             paths = ", ".join(sorted(old.sources[each]["path"] for each in gone & old.sources.keys()))
             warnings.append(
@@ -264,7 +266,7 @@ def tokens_read(point: BranchPoint, config: RunConfig) -> dict[str, int]:
     }
 
 
-def branch_leases(point: BranchPoint, order: SampleOrder) -> Leases | None:
+def branch_leases(point: BranchPoint, order: SampleOrder, seq_len: int) -> Leases | None:
     """Return which samples a run with elastic data has left unread, unless ``order`` gives its table another meaning.
 
     The result does not depend on an island's sources, because all initial members must begin with one table.
@@ -273,7 +275,9 @@ def branch_leases(point: BranchPoint, order: SampleOrder) -> Leases | None:
     if table is None or (stored := point.positions()) is None:
         return None
     old = SampleOrder(**stored[1])
-    return table.released() if (old.seed, old.shards) == (order.seed, order.shards) else None
+    old_seq_len = point.settings().get("training", {}).get("seq_len", seq_len)
+    is_same = (old.seed, old.shards, old_seq_len) == (order.seed, order.shards, seq_len)
+    return table.released() if is_same else None
 
 
 def branch_warnings(views: Sequence[RunConfig]) -> list[str]:

@@ -145,7 +145,7 @@ def _seek(point: BranchPoint, method: SemiSync, setup: Setup, keep: bool) -> lis
     if setup.group.is_gateway:
         found = branch_positions(point, _order_of(feed), keep)
         if keep and isinstance(method, OuterLoop) and method.loop.data.is_leased:
-            method.loop.data.inherited_leases = branch_leases(point, _order_of(feed))
+            method.loop.data.inherited_leases = branch_leases(point, _order_of(feed), feed.seq_len)
     positions, warnings = setup.group.broadcast(found)
     # A shared state also passes on the positions of sources that only other islands hold.
     shared = setup.config.traits.shared_anchor or setup.config.traits.per_step

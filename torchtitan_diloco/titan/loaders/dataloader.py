@@ -181,7 +181,7 @@ class CorpusDataLoader(BaseDataLoader):
         self._amended: Mapping[str, float] = {}
         self._is_reported = False
         self._tokenizer_folder = folder
-        self._seq_len = seq_len
+        self.seq_len = seq_len
         self._log: SampleLog | None = None
         self._unlogged: list[Picks] = []
 
@@ -312,7 +312,7 @@ class CorpusDataLoader(BaseDataLoader):
         job = Job(
             sources=[LoggedSource.of(names[table.path], table, source) for table, source in pairs],
             tokenizer=os.path.abspath(self._tokenizer_folder),
-            seq_len=self._seq_len,
+            seq_len=self.seq_len,
             held_out=config.held_out,
             held_out_from=config.held_out_from.where,
             origin_seq_len=config.held_out_from.seq_len,
