@@ -13,6 +13,7 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.cli.stdio import (
     best_effort_output,
     escape_unencodable_output,
+    hide_leak_report,
     to_nowhere,
     wrap,
     wrapped_output,
@@ -123,6 +124,7 @@ def usage() -> str:
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     """Run a command and exit: 0 done, 2 wrong usage or configuration, 75 stopped early and resumable, 1 failure."""
     escape_unencodable_output()
+    hide_leak_report()
     sys.exit(dispatch(list(sys.argv[1:] if argv is None else argv)))
 
 

@@ -3,6 +3,7 @@
 A pipe closes when `head` exits, or when Ctrl-C ends `tee` first. This module has no slow imports.
 """
 
+import atexit
 import io
 import os
 import re
@@ -93,6 +94,20 @@ def to_nowhere(stream: TextIO) -> None:
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, descriptor)
         os.close(nowhere)
+
+
+def hide_leak_report() -> None:
+    """Discard what Triton prints while Python shuts down.
+
+    After an import of TorchTitan 0.5, that is some sixty lines about leaked objects, which would bury a command's result.
+    Exit handlers run in reverse order, so those that a command registers can still print.
+    """
+
+    def hide() -> None:
+        if "triton" in sys.modules and sys.stderr is not None:
+            to_nowhere(sys.stderr)
+
+    atexit.register(hide)
 
 
 @contextmanager
