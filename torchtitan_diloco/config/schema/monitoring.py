@@ -58,17 +58,17 @@ class ProfilingConfig:
     profiler_warmup: Annotated[int, AT_LEAST_0] = 3
     """Warm-up steps before the recorded ones."""
     profiler_repeat: Annotated[int | None, AT_LEAST_0] = None
-    """Cycles recorded in all; absent = to the end. New in TorchTitan 0.3."""
+    """Cycles recorded in all; absent = to the end."""
     profiler_skip_first: Annotated[int | None, AT_LEAST_0] = None
-    """Steps before the first cycle. New in TorchTitan 0.3."""
+    """Steps before the first cycle."""
     profiler_skip_first_wait: Annotated[int | None, AT_LEAST_0] = None
-    """Above 0: the first cycle begins with no idle steps. New in TorchTitan 0.3."""
+    """Above 0: the first cycle begins with no idle steps."""
     enable_memory_snapshot: bool = False
     """Record device memory."""
     memory_snapshot_freq: Annotated[int | None, AT_LEAST_1] = None
-    """Inner steps between two snapshots; absent = profile_freq. New in TorchTitan 0.3."""
+    """Inner steps between two snapshots; absent = profile_freq."""
     memory_snapshot_max_entries: Annotated[int, AT_LEAST_1] = 1_000_000
-    """Allocations that a snapshot can hold. New in TorchTitan 0.3."""
+    """Allocations that a snapshot can hold."""
     save_memory_snapshot_folder: str = "memory_snapshot"
     """Folder of the snapshots."""
 
@@ -109,11 +109,11 @@ class DebugConfig:
     moe_force_load_balance: bool = False
     """Spread tokens over experts evenly."""
     detect_anomaly: bool = False
-    """torch's anomaly detection, which is slow; new in TorchTitan 0.3."""
+    """torch's anomaly detection, which is slow."""
     spmd_typechecking: bool = False
-    """Check sharding types at run time; new in TorchTitan 0.3."""
+    """Check sharding types at run time."""
     enable_structured_logging: bool = True
-    """TorchTitan's own trace files; new in TorchTitan 0.3."""
+    """TorchTitan's own trace files."""
     structured_logs_mb: Annotated[int, AT_LEAST_0, KEPT] = 16
     """MiB of TorchTitan's trace files that each rank keeps, deleting the oldest; 0 = all."""
     pace_step_seconds: Annotated[float, between(0, LONGEST_S)] = 0.0

@@ -194,7 +194,7 @@ class TrainingConfig:
     enable_cpu_offload: Annotated[bool, Lockstep(SAME_SHARDS)] = False
     """Keep FSDP's parameters, gradients and optimizer state in host memory."""
     disable_cuda_graphs: bool = True
-    """Do not capture the step as a CUDA graph, which TorchTitan 0.3 does by default. Must be true with pipeline
+    """Do not capture the step as a CUDA graph, which TorchTitan does by default. Must be true with pipeline
     parallelism. Most choices of job.base set it to false; see docs/guides/large-models.md#cuda-graphs."""
     dtype: Annotated[Literal["bfloat16", "float32"], Agreed(ONE_MODEL)] = "float32"
     """dtype of parameters and optimizer state."""
@@ -260,7 +260,7 @@ class OptimizerConfig:
     weight_decay: Annotated[float, AT_LEAST_0] = 0.1
     """Weight decay."""
     implementation: Literal["for-loop", "foreach", "fused", "fused_opt_states_bf16"] = "fused"
-    """Kernel choice; "fused_opt_states_bf16" is new in TorchTitan 0.3 and keeps both moments in bfloat16."""
+    """Kernel choice; "fused_opt_states_bf16" keeps both moments in bfloat16."""
     param_groups: list[ParamGroup] = field(default_factory=list)
     """Exceptions for groups of parameters; the first match wins."""
 
@@ -292,11 +292,11 @@ class ParallelismConfig:
     fsdp_reshard_after_forward: Literal["default", "always", "never"] = "default"
     """FSDP's resharding policy."""
     enable_fsdp_symm_mem: bool = False
-    """FSDP collectives through symmetric memory; new in TorchTitan 0.3."""
+    """FSDP collectives through symmetric memory."""
     tensor_parallel_degree: Annotated[int, AT_LEAST_1] = 1
     """Tensor-parallel ranks."""
     enable_sequence_parallel: bool = True
-    """Shard activations along the sequence where tensor parallelism would replicate them; new in TorchTitan 0.3."""
+    """Shard activations along the sequence where tensor parallelism would replicate them."""
     enable_async_tensor_parallel: bool = False
     """Overlap TP collectives with matrix products; needs compile."""
     pipeline_parallel_degree: Annotated[int, AT_LEAST_1] = 1
@@ -320,13 +320,13 @@ class ParallelismConfig:
     context_parallel_load_balancer: Literal["headtail", "ptrr", "none"] = "headtail"
     """How the sequence is cut; "none" stands for TorchTitan's None, which TOML cannot express."""
     context_parallel_ptrr_mask_key: str | None = None
-    """Which of several attention masks "ptrr" balances by; new in TorchTitan 0.3."""
+    """Which of several attention masks "ptrr" balances by. Needs TorchTitan 0.3."""
     expert_parallel_degree: Annotated[int, AT_LEAST_1] = 1
     """Expert-parallel ranks (mixture of experts)."""
     expert_parallel_comm_backend: Literal["standard", "deepep", "hybridep", "minimal_async_ep"] = "standard"
-    """Token dispatch between expert-parallel ranks; the last two are new in TorchTitan 0.3."""
+    """Token dispatch between expert-parallel ranks. "minimal_async_ep" needs TorchTitan 0.3."""
     spmd_backend: Literal["partial_dtensor", "full_dtensor", "spmd_types"] = "spmd_types"
-    """How TorchTitan expresses sharding; new in TorchTitan 0.3."""
+    """How TorchTitan expresses sharding. Values other than "spmd_types" need TorchTitan 0.3."""
 
     @property
     def keeps_unsharded(self) -> bool:
@@ -400,7 +400,7 @@ class ActivationCheckpointConfig:
     """[activation_checkpoint]"""
 
     mode: Literal["selective", "full", "memory_budget", "none"] = "selective"
-    """What is recomputed in the backward pass; "selective" is per operation in TorchTitan 0.3."""
+    """What is recomputed in the backward pass; "selective" is per operation. "memory_budget" needs TorchTitan 0.3."""
     per_op_sac_force_recompute_mm_shapes_by_fqns: list[str] = field(
         default_factory=lambda: ["moe.router.gate"]
     )
@@ -444,7 +444,7 @@ class CommConfig:
     save_traces_file_prefix: str = "rank_"
     """Prefix of the flight recorder's files."""
     mode: Literal["default", "fake_backend", "local_tensor", "torchcomms"] = "default"
-    """"fake_backend" and "local_tensor" are for dry runs; "torchcomms" is new in TorchTitan 0.3."""
+    """"fake_backend" and "local_tensor" are for dry runs. "local_tensor" and "torchcomms" need TorchTitan 0.3."""
 
 
 @dataclass(kw_only=True, slots=True)
