@@ -7,6 +7,7 @@ expresses: model conversions, the attention backend, the loss, parameter groups 
 import importlib
 import re
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import fields, replace
 from functools import partial
 from operator import attrgetter
@@ -69,13 +70,19 @@ def call_recipe(
     sharding = sharding_options(parallelism) if parallelism else {}
     built: list[tuple[str, str, int]] = []
     shardings = []
+    undo = ExitStack()
 
     def build(family: str, flavor: str, original: Any, length: int, **options: Any) -> Any:
-        options["parallelism"] = replace(options["parallelism"], **sharding)
+        given = options["parallelism"]
+        options["parallelism"] = replace(given, **sharding)
         shardings.append(sharding_options(options["parallelism"]))
         if not varlen and options.get("attn_backend") == "varlen":
             options["attn_backend"] = "flex"
         model = original(**options)
+        if getattr(model, "first_moe", None):
+            # A recipe also passes ``given`` to its trainer's config, which checks that the experts' sharding fits it.
+            undo.callback(setattr, given, "expert_parallel_degree", given.expert_parallel_degree)
+            given.expert_parallel_degree = options["parallelism"].expert_parallel_degree
         if as_03:
             restore_flavor(ModelSpec(family, flavor, model))
         else:
@@ -93,7 +100,8 @@ def call_recipe(
             flavor: (partial(build, family, flavor, *entry), entry[1]) for flavor, entry in table.items()
         }
     try:
-        config = function()
+        with undo:
+            config = function()
     finally:
         for family, table in tables.items():
             table |= originals[family]

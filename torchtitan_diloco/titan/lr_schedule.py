@@ -13,8 +13,8 @@ def require_lambda_schedule(schedulers: LRSchedulersContainer) -> None:
     """Raise UserError unless the rate is a function of the step, which an island needs to skip or go back."""
     if not all(isinstance(each, LambdaLR) for each in getattr(schedulers, "schedulers", [None])):
         raise UserError(
-            "job.base: its lr_scheduler does not use LambdaLR, so an island cannot move it to the run's step; return "
-            "LRSchedulersContainer(optimizers, lr_lambda) from its build method"
+            "job.base: its lr_scheduler does not use LambdaLR, so an island cannot move it to the run's step; give "
+            "the rate as a function of the step, as InverseSqrtSchedule in examples/team_project does"
         )
 
 

@@ -245,12 +245,19 @@ def checked_masters(trainer: Trainer, group: IslandGroup) -> MasterCopies:
 
 def write_check(trainer: Trainer, replica: Replica, group: IslandGroup) -> WriteCheck | None:
     """Return a check of the first syncs, if code of the user's may keep weights. Call on all ranks."""
-    hook = getattr(trainer.config.model_spec, "post_optimizer_build_fn", None)
-    has_own_hook = hook is not None and not getattr(hook, "__module__", "").startswith("torchtitan")
-    is_own = has_own_hook or bool(own_classes(type(trainer))) or _has_own_optimizer(trainer.optimizers)
-    if not (trainer.config.semi_sync.traits.has_slots and group.any(is_own)):
+    has_own_step = _has_own_hook(trainer.config) or _has_own_optimizer(trainer.optimizers)
+    may_keep = has_own_step or bool(own_classes(type(trainer)))
+    if not (trainer.config.semi_sync.traits.has_slots and group.any(may_keep)):
         return None
     return WriteCheck(replica, group, partial(_undone_sync, trainer.optimizers))
+
+
+def _has_own_hook(config: Any) -> bool:
+    """Return whether code of the user's runs around the optimizer's step."""
+    if TITAN_03:
+        hook = getattr(config.model_spec, "post_optimizer_build_fn", None)
+        return hook is not None and not getattr(hook, "__module__", "").startswith("torchtitan")
+    return is_own(config.optim) or "_register_optimizer_hooks" in overridden(class_of(config.model))
 
 
 def _undone_sync(container: Any, parameter: torch.Tensor) -> str:
