@@ -1,6 +1,6 @@
 """Train a small Llama 3 on your own text, and show what it writes.
 
-pip install -c constraints.txt ".[transformers]"
+pip install ".[transformers]"
 python text_to_model.py notes.txt
 """
 

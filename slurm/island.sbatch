@@ -510,6 +510,7 @@ end_unsupervised() {
 
 [ -z "${publishes:-}" ] || exec_python -m torchtitan_diloco publish "$config" --island "$island" "${settings[@]}"
 export TORCHTITAN_DILOCO_HANDS_OVER=yes # so the trainer does not wait for milestones.command
+unset DILOCO_ISLAND # the submitter's shell may name another island than this job's
 printf -v arguments ' %q' "$@"
 
 warned='' terminated='' drained='' launched='' responding='' watcher='' step_code=0 gives_way='' displaced=''

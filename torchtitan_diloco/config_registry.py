@@ -26,8 +26,9 @@ import tyro
 from torchtitan_diloco import assets
 from torchtitan_diloco.config.defaults import KEYS
 from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.island_variable import ISLAND, island_setting, require_same_island
 from torchtitan_diloco.config.load import Resolved, load_again, load_config
-from torchtitan_diloco.config.parsing.overrides import parse_overrides
+from torchtitan_diloco.config.parsing.overrides import as_arguments, parse_overrides
 from torchtitan_diloco.config.run_defaults import DefaultsSource, RunDefaults
 from torchtitan_diloco.config.schema.fields import get, keys, put
 from torchtitan_diloco.config.schema.titan_names import is_user_base
@@ -118,10 +119,13 @@ class FlaggedConfig(DiLoCoTrainer.Config):
             return DiLoCoTrainer.Config.build(self, **arguments)
         with IslandProcess().running() as process:
             self.__post_init__()  # a config function may have changed settings in place
+            require_same_island(self.island.id)
             changes = self._changes()
             resolved = self._origin.with_changes(changes).one_island()
             if resolved.config.islands and _ID in changes:
-                raise UserError(f"{_ID}: it selects an [[islands]] table, so pass it to with_diloco")
+                raise UserError(
+                    f"{_ID}: it selects an [[islands]] table, so pass it to with_diloco, or set {ISLAND}"
+                )
             require_torchrun(sys.argv[1:], ENTRY_POINT)
             folder = Path(self.dump_folder)
             process.run(_in_folder(resolved, folder), folder, self._final)
@@ -186,11 +190,13 @@ def with_diloco(
 ) -> FlaggedConfig:
     """Return the configuration of one island, for a config function to return to TorchTitan.
 
+    The environment variable ``DILOCO_ISLAND`` gives the island's id.
+
     Args:
         base: A TorchTitan config function, which becomes job.base. None if ``file`` describes the model.
         file: The run's TOML file. Its values override those of ``base``.
-        settings: Dotted TOML keys that override the file, such as ``{"island.id": 1}``. A string is read as on the
-            command line, so it can come from an environment variable.
+        settings: Dotted TOML keys that override the file, such as ``{"training.steps": 10}``. A string is read as on
+            the command line, so it can come from an environment variable.
 
     Raises:
         SystemExit: With code 2, after printing what is wrong with the arguments.
@@ -217,13 +223,14 @@ def _import_name(function: Callable[[], Any]) -> str:
 
 def _island_config(file: Path, settings: Mapping[str, Any]) -> FlaggedConfig:
     """Return the configuration that ``file`` gives with the dotted keys of ``settings`` on top. Raises UserError."""
-    flags = {}
+    arguments = []
     folder = None
     if _in_entry_point():
         listen()  # preparing the data can take minutes
-        flags = {flag.key: flag.text for flag in parse_overrides(sys.argv[1:])}
+        arguments = sys.argv[1:]
         folder = _folder_flag()
-    origin = Origin(file, settings)
+    flags = {flag.key: flag.text for flag in parse_overrides(arguments)}
+    origin = Origin(file, {**settings, **island_setting([*as_arguments(settings), *arguments])})
     resolved = origin.resolved
     # TorchTitan applies the flag too late to select a table, or the checkpoint that has the run's first sequence.
     if _ID in flags and (resolved.config.islands or is_user_base(resolved.config.job.base)):

@@ -24,7 +24,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from torchtitan_diloco.config.folders import island_folder, run_folder
+from torchtitan_diloco.config.island_variable import island_setting
 from torchtitan_diloco.config.load import Resolved, load_again, load_config, take_config_file
+from torchtitan_diloco.config.parsing.overrides import as_arguments
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.timeouts import stuck_limit_s, timeouts
@@ -459,6 +461,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     with IslandProcess().running() as process:
         arguments = list(sys.argv[1:] if argv is None else argv)
         path, overrides = take_config_file(arguments)
+        overrides = [*as_arguments(island_setting(overrides)), *overrides]
         resolved = load_config(path, overrides).with_model().one_island()
         require_torchrun(arguments)
         process.run(resolved, island_folder(resolved.config), _configure)

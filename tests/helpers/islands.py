@@ -78,13 +78,17 @@ def run_to_the_end(config: Any) -> dict[str, Any]:
         trainer.metrics_processor.log = recording  # type: ignore[method-assign]
         with without_final_sleep():
             trainer.train()
-        group = IslandGroup(60)
-        parameters = IslandParameters(trainer.model_parts, group)
-        (fragment,) = whole_model(list(parameters.specs.values()))
-        flat = parameters.snapshot(fragment)
+        weights = weights_digest(trainer.model_parts)
         trainer.close()
-    weights = None if flat is None else hashlib.sha256(flat.numpy().tobytes()).hexdigest()
     return {"logged": logged, "weights": weights, "steps": trainer.step, "class": type(trainer).__name__}
+
+
+def weights_digest(model_parts: Any) -> str | None:
+    """Return a digest of the whole model on rank 0, and None on the other ranks."""
+    parameters = IslandParameters(model_parts, IslandGroup(60))
+    (fragment,) = whole_model(list(parameters.specs.values()))
+    flat = parameters.snapshot(fragment)
+    return None if flat is None else hashlib.sha256(flat.numpy().tobytes()).hexdigest()
 
 
 def run_case(

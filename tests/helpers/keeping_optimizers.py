@@ -1,13 +1,32 @@
-"""Optimizers that keep weights of their own, for the config of examples/team_project. Needs TorchTitan 0.3."""
+"""Optimizers that keep weights of their own, for the config of examples/team_project."""
 
 import os
 from dataclasses import dataclass
 from unittest import mock
 
 import torch
-from torchtitan.components.optimizer import OptimizersContainer, ParamGroupConfig
 
+from tests.helpers.team_project import part
 from torchtitan_diloco.island.parameters import local_part
+from torchtitan_diloco.titan.api import OptimizersContainer
+from torchtitan_diloco.util.versions import TITAN_03
+
+if TITAN_03:
+    from torchtitan.components.optimizer import ParamGroupConfig
+else:
+    from torchtitan.components.optim import AdamW
+    from torchtitan.components.optim.optimizer import BaseOptimizer
+
+    class Own(BaseOptimizer):
+        """Its config builds ``Containers.factory``."""
+
+        @dataclass(kw_only=True, slots=True)
+        class Config(BaseOptimizer.Config):
+            lr: float
+
+            def build(self, *, params, **_):
+                return Containers.factory([group | {"lr": self.lr} for group in params])
+
 
 RATE = 1e-3
 
@@ -103,10 +122,10 @@ class LibraryMasters(OptimizersContainer):
     class Config(OptimizersContainer.Config):
         pass
 
-    def __init__(self, config, *, model_parts):
+    def __init__(self, config, **arguments):
         from pytorch_optimizer import SafeFP16Optimizer
 
-        super().__init__(config, model_parts=model_parts)
+        super().__init__(config, **arguments)
         (adam,) = self.optimizers
         self.wrapper = SafeFP16Optimizer(adam)
         self.wrapper.scaler = None  # bfloat16 needs no loss scaling
@@ -133,16 +152,20 @@ def copy_each(targets, sources):
 
 
 def with_optimizer(config, container=Containers, name="Own", **arguments):
-    group = ParamGroupConfig(pattern=".*", optimizer_name=name, optimizer_kwargs={"lr": RATE} | arguments)
-    config.optimizer = container.Config(param_groups=[group], implementation="for-loop")
+    if TITAN_03:
+        group = ParamGroupConfig(pattern=".*", optimizer_name=name, optimizer_kwargs={"lr": RATE} | arguments)
+        config.optimizer = container.Config(param_groups=[group], implementation="for-loop")
+    else:
+        kind, kernel = (Own, {}) if name == "Own" else (AdamW, {"fused": False, "foreach": False})
+        group = kind.Config(pattern=".*", lr=RATE, **arguments, **kernel)
+        config.optim.optimizer = container.Config(optimizers=[group])
     return config
 
 
 def library():
-    """The team's small model in bfloat16, with the library's master weights."""
+    """The team's small model, with the library's master weights for bfloat16."""
     from sums import config_registry
 
     config = with_optimizer(config_registry.small(), LibraryMasters, "AdamW", betas=(0.9, 0.95))
-    config.training.dtype = "bfloat16"
-    config.lr_scheduler.warmup_steps = 0
+    part(config, "lr_scheduler").warmup_steps = 0
     return config

@@ -8,14 +8,19 @@ import tomli_w
 from harness.settings import with_settings
 from tests.helpers.doc_pages import blocks, commands
 from torchtitan_diloco.config.parsing.toml_text import flatten
+from torchtitan_diloco.util.versions import TITAN_03
 
 README = blocks("../README.md")
+(MODULE,) = (text for kind, text in README if kind == "python")
+if TITAN_03:
+    _FUNCTION = dict(blocks("reference/upgrading.md"))["python"]
+    MODULE = _FUNCTION + MODULE[MODULE.index("# These three lines") :]
 LAPTOP_FILE, CLUSTER_KEYS = (text for kind, text in README if kind == "toml")
 LAPTOP_COMMANDS, (LIGHTHOUSE, _CLUSTER_COMMAND) = (
     commands(text) for kind, text in README if kind == "sh" and "torchrun" in text
 )
 # These runs describe their model in the file, so they need no config function.
-TORCHRUN = _CLUSTER_COMMAND.replace(
+_TORCHRUN = _CLUSTER_COMMAND.replace(
     "torchtitan.train --module my_configs --config diloco",
     "torchtitan_diloco.train --job.config_file run.toml",
 )
@@ -39,6 +44,18 @@ ffn_dim = 64
 dataset_path = "c4"
 seq_len = 32
 """
+
+
+def write_example(folder, port):
+    """Write the two files of the first example, with a free port for the Lighthouse."""
+    (folder / "my_configs.py").write_text(MODULE)
+    (folder / "run.toml").write_text(LAPTOP_FILE.replace("29510", str(port)))
+
+
+def torchrun(island, flags="", ranks=1):
+    """Return the README's command for a cluster."""
+    command = _TORCHRUN.partition("#")[0].replace("_node 8", f"_node {ranks}")
+    return f"{command.replace('DILOCO_ISLAND=0', f'DILOCO_ISLAND={island}')} {flags}"
 
 
 def write_site(folder, port, steps, tokens, settings=()):

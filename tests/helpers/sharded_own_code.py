@@ -1,16 +1,15 @@
-"""Cases of ``forked_ranks``: the team's model with code that runs only in the trainer. Needs TorchTitan 0.3."""
+"""Cases of ``forked_ranks``: the team's model with code that runs only in the trainer."""
 
 import os
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan.config.override import derive
-from torchtitan.models.common import Embedding
 
 from tests.helpers import islands
 from tests.helpers import keeping_optimizers as keeping
-from tests.helpers.team_project import PROJECT, island_config
+from tests.helpers.team_project import PROJECT, Embedding, add_hook, island_config, model_of, part
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.spec import MODEL_OUTPUTS
 
@@ -45,18 +44,18 @@ class Marked(keeping.Sign):
 
 
 def hook(optimizers, model_parts, parallel_dims):
-    for part in model_parts:
-        if part.tok_embeddings is not None:
-            part.tok_embeddings.factor = float(os.environ["FACTOR"])
-        for name, parameter in part.named_parameters():
+    for model in model_parts:
+        if model.tok_embeddings is not None:
+            model.tok_embeddings.factor = float(os.environ["FACTOR"])
+        for name, parameter in model.named_parameters():
             parameter.copies = {"is_kept": name.startswith(os.environ["KEPT"])}
 
 
 def config():
     config = keeping.with_optimizer(team.small())
-    config.lr_scheduler.decay_ratio = 0.0
-    config.model_spec = replace(config.model_spec, post_optimizer_build_fn=hook)
-    model = config.model_spec.model
+    part(config, "lr_scheduler").decay_ratio = 0.0
+    add_hook(config, hook)
+    model = model_of(config)
     model.tok_embeddings = derive(model.tok_embeddings, Scaled.Config)
     return config
 

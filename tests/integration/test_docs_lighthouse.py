@@ -12,8 +12,9 @@ from tests.helpers.hub_process import HubProcess
 from tests.helpers.releases import unpack
 from tests.helpers.timeouts import HANG_S, until
 from tests.slurm.cluster import free_port
+from torchtitan_diloco.util.versions import TITAN_03
 
-pytestmark = [pytest.mark.titan03, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 PAGE = blocks("guides/lighthouse.md")
 LIGHTHOUSE, SHARDED, SINGLE, TORCHTITAN = [c for kind, text in PAGE if kind == "sh" for c in commands(text)][
@@ -65,6 +66,7 @@ def assert_one_history(run):
     assert len(commits) == len(dict(commits)) and not list(run.path.glob("*/forks"))
 
 
+@pytest.mark.skipif(TITAN_03, reason="the page's function is written for TorchTitan 0.5")
 def test_an_island_stops_and_returns_through_torchtitans_entry_point(start, tmp_path):
     run = RunFolder(tmp_path / "outputs/run")
     islands = [start(SHARDED), start(SINGLE)]
@@ -78,6 +80,7 @@ def test_an_island_stops_and_returns_through_torchtitans_entry_point(start, tmp_
     assert_one_history(run)
 
 
+@pytest.mark.titan03  # as that release does
 def test_a_run_of_0_5_0_resumes_and_moves_to_a_hub_and_back(start, tmp_path, tmp_path_factory):
     run = RunFolder(tmp_path / "outputs" / RUN)
     released = {"PYTHONPATH": str(unpack("a70d58ec", tmp_path_factory.mktemp("released")))}

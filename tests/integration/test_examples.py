@@ -13,6 +13,7 @@ from harness.real_run import REPO, offline
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.helpers.wheel import install
 from torchtitan_diloco import api
+from torchtitan_diloco.util.versions import TITAN_03
 
 pytestmark = [pytest.mark.real_processes, pytest.mark.timeout(900)]
 
@@ -67,7 +68,7 @@ def test_compare_merge_rules(python):
     assert all(str(loss) in Path("merge_rules.html").read_text() for loss in losses)
 
 
-@pytest.mark.titan03
+@pytest.mark.skipif(TITAN_03, reason="the example is written for TorchTitan 0.5")
 @pytest.mark.parametrize("launcher", ["api", "torchrun"])
 def test_own_config(python, launcher, tmp_path):
     if launcher == "api":
@@ -76,7 +77,9 @@ def test_own_config(python, launcher, tmp_path):
         command = (*TORCHRUN, "-m", "torchtitan.train", "--module", "own_config", "--config", "island")
         with LighthouseProcess(tmp_path, **PATIENT) as lighthouse, ThreadPoolExecutor() as pool:
             list(
-                pool.map(lambda island: python(*command, ISLAND=island, LIGHTHOUSE=lighthouse.address), "01")
+                pool.map(
+                    lambda island: python(*command, DILOCO_ISLAND=island, LIGHTHOUSE=lighthouse.address), "01"
+                )
             )
     run = api.Run("outputs/own_config")
     first, *_, last = run.curve().values()  # an island that keeps pace may skip the last step

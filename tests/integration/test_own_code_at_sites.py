@@ -15,7 +15,7 @@ from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.helpers.timeouts import HANG_S
 
-pytestmark = [pytest.mark.titan03, pytest.mark.timeout(900), pytest.mark.real_processes]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.real_processes]
 
 LARGEST_MOVE = 3e-3
 """AdamW moves a value by about its rate of 1e-3, and bfloat16 adds at most 1e-3 to that."""
@@ -80,7 +80,11 @@ def finish(*islands):
 
 
 def test_a_librarys_master_weights_follow_syncs_and_a_resume_on_other_ranks(sites):
-    flags = ("--job.base=tests.helpers.keeping_optimizers:library", "--debug.pace_step_seconds=0.3")
+    flags = (
+        "--job.base=tests.helpers.keeping_optimizers:library",
+        "--training.dtype=bfloat16",
+        "--debug.pace_step_seconds=0.3",
+    )
     first = [sites.start(0, *flags), sites.start(1, *flags, ranks=2)]
     run = first[0]
     run.until(lambda: joint_merges(run), HANG_S)
@@ -99,8 +103,9 @@ def test_a_librarys_master_weights_follow_syncs_and_a_resume_on_other_ranks(site
 
 def test_a_site_with_other_model_code_is_refused_and_one_with_a_log_line_is_not(sites):
     flags = ("--training.steps=1000", "--debug.pace_step_seconds=0.3")
-    gain = "hidden = self.norm(hidden) * self.gain"
-    sites.edit(1, gain, f"print(end='')  # a log line\n        {gain}")
+    gain = "* self.gain"
+    lookup = "        hidden = super().forward(tokens)"
+    sites.edit(1, lookup, f"        print(end='')  # a log line\n{lookup}")
     run = sites.start(0, *flags)
     other = sites.start(1, *flags, "--training.local_batch_size=3", ranks=2)
     run.until(lambda: joint_merges(run), HANG_S)

@@ -5,8 +5,6 @@ import pytest
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.outer.spec import are_comparable, is_other_function
 
-pytestmark = pytest.mark.titan03
-
 TENSORS = ["--parallelism.tensor_parallel_degree=2"]
 PIPELINE = ["--parallelism.pipeline_parallel_degree=2"]
 CASES = {

@@ -9,12 +9,12 @@ from harness.ports import free_port
 from harness.real_run import RunFolder
 from tests.helpers import event_schema
 from tests.helpers.doc_pages import running
-from tests.helpers.readme_run import LIGHTHOUSE, TORCHRUN, write_site
+from tests.helpers.readme_run import LIGHTHOUSE, torchrun, write_site
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
 
-pytestmark = [pytest.mark.titan03, pytest.mark.timed, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.timed, pytest.mark.timeout(1200)]
 
 STEPS, TOKENS, STEP_S = 700, 1000 * 32, (0.2, 0.6)
 # In a shorter interval, one step more or less at the slow site would nearly use up the bounds on a merge's tokens.
@@ -31,8 +31,7 @@ def start(tmp_path):
         return stack.enter_context(running(command, tmp_path / str(site), **variables))
 
     def job(site, ranks=1):
-        own = f"--island.id {site} --debug.pace_step_seconds {STEP_S[site]}"
-        return launch(site, TORCHRUN.replace("_node 8", f"_node {ranks}").replace("--island.id 0", own))
+        return launch(site, torchrun(site, f"--debug.pace_step_seconds {STEP_S[site]}", ranks))
 
     port = free_port()
     for site in (0, 1):

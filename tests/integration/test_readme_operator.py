@@ -10,11 +10,11 @@ from harness.ports import free_port
 from harness.real_run import RunFolder
 from tests.helpers import event_schema
 from tests.helpers.doc_pages import running
-from tests.helpers.readme_run import LIGHTHOUSE, TORCHRUN, readme_file
+from tests.helpers.readme_run import LIGHTHOUSE, readme_file, torchrun
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.store.rollbacks import KnownHistory, newest_state, snapshots
 
-pytestmark = [pytest.mark.titan03, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(1800)
 
 FILE = """
 model.name = "llama3"
@@ -60,17 +60,13 @@ class Sites:
         return self.stack.enter_context(running(command, self.folder / str(place), **variables))
 
     def job(self, site, flags=""):
-        command = TORCHRUN.replace("_node 8", "_node 1").replace(
-            "--island.id 0", f"--island.id {site} {flags}"
-        )
-        return self.launch(site, command)
+        return self.launch(site, torchrun(site, flags))
 
     def pretrain(self):
         """Return the held-out loss of the model that site 1 begins with."""
         self.write("pretraining", FILE + "semi_sync.method = 'none'\n")
         flags = "--training.steps 100 --training.local_batch_size 8 --optimizer.lr 1e-2"
-        command = TORCHRUN.replace("_node 8", "_node 1").replace("--island.id 0", flags)
-        assert self.launch("pretraining", command).wait(HANG_S) == 0
+        assert self.launch("pretraining", torchrun(0, flags)).wait(HANG_S) == 0
         return RunFolder(self.folder / "pretraining/outputs/run").events(0, "validation")[-1]["loss"]
 
     def more(self, site, kind, job, where=lambda event: True, count=1):

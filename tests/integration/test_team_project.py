@@ -20,8 +20,9 @@ from tests.helpers.doc_pages import blocks, follow
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco.util.versions import TITAN_03
 
-pytestmark = [pytest.mark.titan03, pytest.mark.timeout(900), pytest.mark.real_processes]
+pytestmark = [pytest.mark.timeout(900), pytest.mark.real_processes]
 
 RECORDING = """
 import os
@@ -44,28 +45,33 @@ everything = config_registry.everything
 TRAINING = """
 import os
 
-import torch
 from sums import config_registry, data, training
 
 batches = data.SumLoader.__iter__
-prepare = training.ClippingTrainer.post_dataloading_process
+train_step = training.ClippingTrainer.train_step
+NUMBERS = {}
+
+
+def labels_of(batch):
+    return (batch[1] if isinstance(batch, tuple) else batch.labels).flatten().tolist()
 
 
 def numbered(self):
-    for inputs, labels in batches(self):
-        numbers = [self.first + row * self.stride for row in range(self.read - self.rows, self.read)]
-        yield inputs | {"numbers": torch.tensor(numbers)}, labels
+    for batch in batches(self):
+        rows = range(self.read - self.rows, self.read)
+        NUMBERS[tuple(labels_of(batch))] = [self.first + row * self.stride for row in rows]
+        yield batch
 
 
-def recorded(self, inputs, labels):
-    if "numbers" in inputs:
+def recorded(drawn):
+    for batch in drawn:
         with open(f"trained-{os.environ['TRAINED']}", "a") as file:
-            print(*inputs.pop("numbers").tolist(), file=file)
-    return prepare(self, inputs, labels)
+            print(*NUMBERS[tuple(labels_of(batch))], file=file)
+        yield batch
 
 
 data.SumLoader.__iter__ = numbered
-training.ClippingTrainer.post_dataloading_process = recorded
+training.ClippingTrainer.train_step = lambda self, drawn: train_step(self, recorded(drawn))
 everything = config_registry.everything
 """
 INTERVAL = 10 * 2 * 2
@@ -187,10 +193,9 @@ def test_two_islands_stop_join_late_and_resume_on_different_data(start, project)
         "--island=0",
     ]
     subprocess.run(export, env=offline(project), check=True, timeout=HANG_S)
-    weights = team_project.exported("model")
     validations = run.events(0, "validation")
     assert validations[-1]["loss"] < validations[0]["loss"] - 0.3
-    assert team_project.held_out_loss(weights) == pytest.approx(validations[-1]["loss"], abs=1e-5)
+    assert team_project.held_out_loss("model") == pytest.approx(validations[-1]["loss"], abs=1e-5)
 
 
 def trained(name):
@@ -294,19 +299,20 @@ def test_run_lets_the_other_island_finish_if_the_data_of_one_ends(project):
 def test_torchtitans_entry_point_trains_the_one_added_function(project):
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "-m", "torchtitan.train"]
     file = project / "sums.toml"
-    file.write_text(file.read_text().replace("num_islands = 2", "num_islands = 1\nkeep_pace = false"))
-    flags = "--module sums --config diloco --transport.kind memory --training.steps 10"
-    subprocess.run(
-        [*torchrun, *flags.split(), "--largest_weight", "0.25"],
-        env=offline(project),
-        check=True,
-        timeout=HANG_S,
+    alone = file.read_text().replace("num_islands = 2", "num_islands = 1\nkeep_pace = false")
+    file.write_text(f'transport.kind = "memory"\ntraining.steps = 10\n{alone}')
+    trainer = project / "sums/training.py"
+    trainer.write_text(
+        trainer.read_text().replace("largest_weight: float = 2.0", "largest_weight: float = 0.25")
     )
+    flags = ("--module", "sums.config_registry", "--config", "diloco")
+    subprocess.run([*torchrun, *flags], env=offline(project), check=True, timeout=HANG_S)
     export = [sys.executable, "-m", "torchtitan_diloco", "export", "outputs/sums", "--output=model"]
     subprocess.run(export, env=offline(project), check=True, timeout=HANG_S)
     assert team_project.exported("model")["gain"].max() < 0.4  # it began at 0.5
 
 
+@pytest.mark.titan03  # as that release does
 def test_a_run_that_release_0_8_began_with_its_own_base_resumes(project, tmp_path):
     """Its islands draw the same batches, which only a new run is stopped for."""
     try:
@@ -334,6 +340,7 @@ def test_a_run_that_release_0_8_began_with_its_own_base_resumes(project, tmp_pat
     assert max(run.common_digests()) == 3
 
 
+@pytest.mark.skipif(TITAN_03, reason="the guide shows the notes of TorchTitan 0.5")
 def test_the_guide_works_as_written(project):
     assert (project / "sums.toml").read_text().partition("\n\n")[2] in dict(blocks("guides/own-code.md"))[
         "toml"

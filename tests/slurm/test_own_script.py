@@ -17,7 +17,6 @@ from tests.slurm.login_node import LoginNode
 STEPS, TOKENS = 300, 300 * 32
 
 
-@pytest.mark.titan03
 @pytest.mark.timeout(900)
 def test_a_warned_job_on_two_nodes_saves_and_the_next_finishes_on_one(cluster, tmp_path):
     login = LoginNode(

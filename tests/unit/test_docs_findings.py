@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.doc_pages import blocks
+from tests.helpers.readme_run import MODULE
+from tests.helpers.team_project import PROJECT
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.workflows.check import findings
@@ -61,17 +62,14 @@ def test_only_the_upgrade_guide_and_the_keys_reference_mention_editions():
     assert mentions == {"docs/guides/upgrading.md", "docs/reference/config.md"}
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.titan03] * name.startswith("README")) for name in FILES]
-)
+@pytest.mark.parametrize("name", FILES)
 def test_a_complete_file_has_no_warning(name, tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(REPO / "examples/team_project")
+    monkeypatch.syspath_prepend(PROJECT)
     monkeypatch.chdir(tmp_path)
     Path("run.toml").write_text(FILES[name])
     base = {}
     if name.startswith("README"):  # with_diloco adds the function to that file
-        (module,) = (text for kind, text in blocks("../README.md") if kind == "python")
-        Path("readme_configs.py").write_text(module)
+        Path("readme_configs.py").write_text(MODULE)
         monkeypatch.syspath_prepend(tmp_path)
         base = {"job.base": "readme_configs:my_model"}
     found = findings.check(load_config("run.toml", base).with_model(), WITHOUT_USER_FILES)

@@ -171,7 +171,7 @@ def test_so_does_a_job_that_resumes_in_a_folder_that_a_flag_names(enter, counts)
     write_marker(checkpoint, CommitMarker(step=1, number=1, files={}, states=()))
     config = enter("small_diloco", "--dump_folder" if TITAN_03 else "--output-dir", "there")
     assert config.defaults.source is DefaultsSource.RUN
-    assert config.dataloader.held_out_from == "end"
+    assert config.dataloader.held_out_from.where == "end"
     assert counts == {"calls": 2 if TITAN_03 else 3, "reads": 1}  # see the next test
 
 
@@ -230,6 +230,53 @@ def test_the_island_id_selects_a_table_or_is_refused(enter):
     if TITAN_03:
         assert enter("small_diloco", "--island.id", "1").metrics.log_freq == 9
     assert "pass it to with_diloco" in enter("changed_afterwards", settings={"island.id": 0})
+
+
+@pytest.mark.parametrize("tables", ["", TABLES], ids=["plain", "tables"])
+def test_the_variable_gives_the_island_its_id_its_folder_and_its_data(enter, tables, monkeypatch):
+    Path("trial.toml").write_text(Path("trial.toml").read_text() + tables)
+    expected = enter("small_diloco", settings={"island.id": 1})
+    monkeypatch.setenv("DILOCO_ISLAND", "1")
+    config = enter("small_diloco")
+    assert (config.island.id, config.dataloader.island_id) == (1, 1)
+    for name in ("agreement", "recorded_settings", "dump_folder", "dataloader"):
+        assert getattr(config, name) == getattr(expected, name)
+
+
+@pytest.mark.parametrize(
+    "words, settings",
+    [
+        ("small_diloco", {"island.id": "1"}),
+        ("small_diloco", {"island": {"id": 1}}),
+        ("changed_afterwards", {}),
+        pytest.param("small_diloco --island.id 1", {}, marks=pytest.mark.titan03),
+    ],
+)
+def test_the_variable_must_agree_with_any_other_way_to_give_the_id(enter, words, settings, monkeypatch):
+    monkeypatch.setenv("DILOCO_ISLAND", "0")
+    assert "is 1, but the variable DILOCO_ISLAND is 0" in enter(*words.split(), settings=settings)
+    assert not list(Path().glob("outputs/*/island-*"))
+    monkeypatch.setenv("DILOCO_ISLAND", "1")
+    assert enter(*words.split(), settings=settings).island.id == 1
+
+
+@pytest.mark.parametrize("value", ["", "one", "-1"])
+def test_a_variable_that_names_no_island_is_refused(enter, value, monkeypatch):
+    monkeypatch.setenv("DILOCO_ISLAND", value)
+    assert "is not the id of an island" in enter("small_diloco")
+
+
+def test_our_own_entry_point_reads_the_variable_too(enter, monkeypatch, capsys):
+    built = []
+    monkeypatch.setattr(train, "train", built.append)
+    monkeypatch.setenv("DILOCO_ISLAND", "1")
+    arguments = ["--job.config_file", "trial.toml", "--job.base", "own_configs:small"]
+    with pytest.raises(SystemExit, match="2"):
+        train.main([*arguments, "--island.id", "0"])
+    assert "is 0, but the variable DILOCO_ISLAND is 1" in capsys.readouterr().err
+    with pytest.raises(SystemExit, match="0"):
+        train.main(arguments)
+    assert [config.island.id for config in built] == [1]
 
 
 def test_torchtitans_output_folder_is_the_one_that_the_island_holds(enter):

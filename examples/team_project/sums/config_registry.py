@@ -2,9 +2,10 @@
 
 from pathlib import Path
 
-from torchtitan.components.optimizer import ParamGroupConfig
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.data import ConcatThenSplitPackingConfig
 from torchtitan.config.override import derive
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from sums import data, model, training
 from torchtitan_diloco.config_registry import with_diloco
@@ -12,8 +13,8 @@ from torchtitan_diloco.config_registry import with_diloco
 
 def small():
     """Two layers of Llama 3, with the team's tokenizer and loader."""
-    config = llama3_debugmodel()
-    llama = config.model_spec.model
+    config = llama3_debugmodel(seq_len=32, attn_backend="flex")
+    llama = config.model
     del llama.layers[2:]
     llama.vocab_size = len(data.ALPHABET)
     llama.tok_embeddings.num_embeddings = llama.vocab_size
@@ -21,24 +22,23 @@ def small():
     config.loss.loss_fn.global_vocab_size = llama.vocab_size
     config.tokenizer = data.CharacterTokenizer.Config()
     config.dataloader = data.SumLoader.Config()
-    config.parallelism.spmd_backend = "partial_dtensor"
-    config.training.local_batch_size = 2
-    config.training.seq_len = 32
+    config.training.num_tokens_per_microbatch_per_dp_rank = 64
     config.training.steps = 60
-    config.checkpoint.enable = True
-    config.checkpoint.last_save_model_only = False
+    config.checkpointer = CheckpointManager.Config(last_save_model_only=False)
     config.debug.seed = 1
     return config
 
 
 def add_gain(config):
-    config.model_spec.model = derive(config.model_spec.model, model.GainedLlama.Config)
+    config.model = derive(config.model, model.GainedLlama.Config)
+    model.shard_like_weight(config.model, "gain", config.model.norm)
     return config
 
 
 def add_running_statistic(config):
-    llama = config.model_spec.model
+    llama = config.model
     llama.tok_embeddings = derive(llama.tok_embeddings, model.NormalizedEmbedding.Config)
+    model.shard_like_weight(llama.tok_embeddings, "mean_square", llama.norm)
     return config
 
 
@@ -53,19 +53,17 @@ def add_loss(config):
 
 
 def add_optimizer(config):
-    arguments = {"lr": 3e-4, "betas": (0.9, 0.99)}
-    group = ParamGroupConfig(pattern=".*", optimizer_name="Lion", optimizer_kwargs=arguments)
-    config.optimizer = training.LionOptimizers.Config(param_groups=[group])
+    config.optim.optimizer.optimizers = [training.Lion.Config(pattern=".*", lr=3e-4)]
     return config
 
 
 def add_schedule(config):
-    config.lr_scheduler = training.InverseSqrtSchedule.Config(warmup_steps=4)
+    config.optim.lr_scheduler = training.InverseSqrtSchedule.Config(warmup_steps=4)
     return config
 
 
 def add_checkpointing_policy(config):
-    config.activation_checkpoint = training.FirstLayerAC.Config()
+    config.activation_remat = training.FirstLayerRemat()
     return config
 
 
@@ -105,9 +103,10 @@ def everything():
 
 
 def one_pass():
-    """The same, for one pass over the registered dataset with a subclass of TorchTitan's loader."""
+    """The same, for one pass over a dataset with a subclass of TorchTitan's loader."""
     config = everything()
-    config.dataloader = data.NoSpacesLoader.Config(dataset="sums", infinite=False)
+    packed = ConcatThenSplitPackingConfig(dataset=data.DATASETS["sums"])
+    config.dataloader = data.NoSpacesLoader.Config(dataset=packed, shuffle=False, repeat=False)
     return config
 
 

@@ -1,15 +1,15 @@
 """The team's tokenizer, its own loader, and a dataset for a subclass of TorchTitan's loader."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
-from datasets import Dataset
-from torchtitan.components.dataloader import BaseDataLoader
+from torchtitan.components.data import GrainDataLoader, SingleDatasetConfig, TokenizedTrainingMicrobatch
+from torchtitan.components.data.loader import BaseDataLoader
+from torchtitan.components.data.text_datasets import DATASETS, TextProcessor
 from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.components.tokenizer import BaseTokenizer
-from torchtitan.hf_datasets import DatasetConfig
-from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLoader
+from torchtitan.config import Configurable
 
 ALPHABET = "0123456789+= ^$"
 
@@ -49,15 +49,17 @@ class SumLoader(BaseDataLoader):
     class Config(BaseDataLoader.Config):
         first: int = 0
         """The number of the first document."""
-        infinite: bool = True
+        repeat: bool = True
         """Set by TorchTitan's validator. The corpus is endless either way."""
 
-    def __init__(self, config, *, dp_world_size, dp_rank, tokenizer, seq_len, local_batch_size, **_):
+    def __init__(
+        self, config, *, dp_world_size, dp_rank, tokenizer, max_context_length, num_tokens_per_microbatch, **_
+    ):
         self.first = config.first + dp_rank
         self.stride = dp_world_size
         self.tokenizer = tokenizer
-        self.seq_len = seq_len
-        self.rows = local_batch_size
+        self.seq_len = max_context_length
+        self.rows = num_tokens_per_microbatch // max_context_length
         self.read = 0
 
     def __iter__(self):
@@ -65,8 +67,15 @@ class SumLoader(BaseDataLoader):
             numbers = [self.first + (self.read + row) * self.stride for row in range(self.rows)]
             self.read += self.rows
             tokens = torch.tensor([self.sequence(number) for number in numbers])
-            positions = torch.arange(self.seq_len).repeat(self.rows, 1)
-            yield {"input": tokens[:, :-1], "positions": positions}, tokens[:, 1:]
+            labels = tokens[:, 1:].flatten()
+            yield TokenizedTrainingMicrobatch(
+                input=tokens[:, :-1].flatten(),
+                labels=labels,
+                positions=torch.arange(self.seq_len).repeat(self.rows),
+                padding_mask=torch.zeros_like(labels, dtype=torch.bool),
+                loss_token_counts=torch.tensor(len(labels)),
+                routing_token_counts=torch.tensor([len(labels)]),
+            )
 
     def sequence(self, number):
         return self.tokenizer.encode(document(number, self.seq_len), add_bos=True)[: self.seq_len + 1]
@@ -78,20 +87,34 @@ class SumLoader(BaseDataLoader):
         self.read = state_dict["read"]
 
 
-DATASETS["sums"] = DatasetConfig(
-    path="generated",
-    loader=lambda path: Dataset.from_dict({"text": [document(number) for number in range(200)]}),
-    sample_processor=lambda row: row["text"],
-)
-
-
-class NoSpacesLoader(HuggingFaceTextDataLoader):
-    """TorchTitan's text loader, which leaves the spaces out of the loss."""
+class Sums(Configurable):
+    """The first documents of the corpus, as a source for TorchTitan's loader."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(HuggingFaceTextDataLoader.Config):
+    class Config(Configurable.Config):
+        documents: int = 200
+
+    def __init__(self, config):
+        self.documents = config.documents
+
+    def __len__(self):
+        return self.documents
+
+    def __getitem__(self, number):
+        return {"text": document(number)}
+
+
+DATASETS["sums"] = SingleDatasetConfig(source=Sums.Config(), processor=TextProcessor.Config())
+
+
+class NoSpacesLoader(GrainDataLoader):
+    """TorchTitan's loader, which leaves the spaces out of the loss."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(GrainDataLoader.Config):
         pass
 
     def __iter__(self):
-        for inputs, labels in super().__iter__():
-            yield inputs, labels.masked_fill(labels == ALPHABET.index(" "), IGNORE_INDEX)
+        for batch in super().__iter__():
+            labels = batch.labels.masked_fill(batch.labels == ALPHABET.index(" "), IGNORE_INDEX)
+            yield replace(batch, labels=labels, loss_token_counts=(labels != IGNORE_INDEX).sum())

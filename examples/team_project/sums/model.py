@@ -1,12 +1,21 @@
 """The team's changes to Llama 3: a parameter on the root module, a running statistic, and an override."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
+import torch_remat
 from torchtitan.config.override import derive, override
-from torchtitan.models.common import Embedding
-from torchtitan.models.common.feed_forward import FeedForward
+from torchtitan.models.base.sharding import ShardingConfig
+from torchtitan.models.common.embedding import VocabParallelEmbedding
+from torchtitan.models.common.feed_forward import DenseFeedForward
 from torchtitan.models.llama3.model import Llama3Model
+
+
+def shard_like_weight(config, name, other):
+    """Declare that the module of ``config`` shards its tensor ``name`` as the ``other`` module shards its weight."""
+    layout = other.sharding_config.state_shardings["weight"]
+    sharding = config.sharding_config or ShardingConfig()
+    config.sharding_config = replace(sharding, state_shardings=sharding.state_shardings | {name: layout})
 
 
 class GainedLlama(Llama3Model):
@@ -23,19 +32,15 @@ class GainedLlama(Llama3Model):
     def _init_self_parameters(self):
         torch.nn.init.constant_(self.gain, 0.5)
 
-    def forward(self, tokens, positions=None, attention_masks=None):
-        hidden = self.tok_embeddings(tokens)
-        for layer in self.layers.values():
-            hidden = layer(hidden, attention_masks, positions)
-        hidden = self.norm(hidden) * self.gain
-        return hidden if self._skip_lm_head else self.lm_head(hidden)
+    def _pre_lm_head_norm_and_gather(self, hidden):
+        return super()._pre_lm_head_norm_and_gather(hidden) * self.gain
 
 
-class NormalizedEmbedding(Embedding):
+class NormalizedEmbedding(VocabParallelEmbedding):
     """Divides the embeddings by their running root mean square, which must stay positive."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(Embedding.Config):
+    class Config(VocabParallelEmbedding.Config):
         pass
 
     def __init__(self, config):
@@ -53,15 +58,18 @@ class NormalizedEmbedding(Embedding):
         return hidden / self.mean_square.sqrt().to(hidden.dtype)
 
 
-class SigmoidFeedForward(FeedForward):
+class SigmoidFeedForward(DenseFeedForward):
     @dataclass(kw_only=True, slots=True)
-    class Config(FeedForward.Config):
+    class Config(DenseFeedForward.Config):
         pass
 
     def forward(self, x):
-        return self.w2(torch.sigmoid(self.w1(x)) * self.w3(x))
+        both = self.w13(x)
+        torch_remat.recompute_needs_tensor(both)
+        gate, up = both.unbind(-2)
+        return self.w2(torch.sigmoid(gate) * up)
 
 
-@override(target=FeedForward.Config)
+@override(target=DenseFeedForward.Config)
 def sigmoid_gate(config):
     return derive(config, SigmoidFeedForward.Config)

@@ -2,41 +2,49 @@
 
 import json
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import torch
-from torchtitan.components.loss import BaseLoss
-from torchtitan.components.metrics import MetricsProcessor
-from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
-from torchtitan.components.validate import BaseValidator
-from torchtitan.distributed.activation_checkpoint import FullAC
+from torchtitan.components.loss import Loss
+from torchtitan.components.optim import LRSchedulersContainer
+from torchtitan.components.optim.lr_scheduler import _HostLambdaLR
+from torchtitan.components.optim.optimizer import BaseOptimizer
+from torchtitan.components.validator import BaseValidator
+from torchtitan.distributed.activation_remat import ActivationRematConfig
+from torchtitan.observability.metrics import MetricsProcessor
 from torchtitan.trainer import Trainer
 
 from sums.data import SumLoader
 
 
-class SmoothedLoss(BaseLoss):
+class SmoothedLoss(Loss):
     """Cross-entropy with label smoothing."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(BaseLoss.Config):
+    class Config(Loss.Config):
         smoothing: float = 0.05
 
-    def __init__(self, config, *, compile_config=None):
+    def __init__(self, config):
         self.smoothing = config.smoothing
 
-    def fn(self, logits, labels):
-        return torch.nn.functional.cross_entropy(
-            logits.flatten(0, 1).float(), labels.flatten(), reduction="sum", label_smoothing=self.smoothing
+    def __call__(self, logits, labels, global_loss_token_counts=None, **_):
+        loss = torch.nn.functional.cross_entropy(
+            logits.float(), labels, reduction="sum", label_smoothing=self.smoothing
         )
+        return loss if global_loss_token_counts is None else loss / global_loss_token_counts, {}
 
 
-class Lion(torch.optim.Optimizer):
+class Lion(BaseOptimizer):
     """The optimizer of "Symbolic Discovery of Optimization Algorithms" (arXiv:2302.06675), without weight decay."""
 
-    def __init__(self, params):
-        super().__init__(params, {"lr": 1e-4, "betas": (0.9, 0.99)})
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseOptimizer.Config):
+        lr: float = 1e-4
+        betas: tuple[float, float] = (0.9, 0.99)
+
+    def __init__(self, config, *, params, **_):
+        super().__init__(params, {"lr": config.lr, "betas": config.betas})
 
     @torch.no_grad()
     def step(self, closure=None):
@@ -49,36 +57,29 @@ class Lion(torch.optim.Optimizer):
                     momentum.lerp_(parameter.grad, 1 - beta2)
 
 
-class LionOptimizers(OptimizersContainer):
-    @dataclass(kw_only=True, slots=True)
-    class Config(OptimizersContainer.Config):
-        pass
-
-    @staticmethod
-    def _resolve_optimizer_factory(name):
-        return Lion if name == "Lion" else OptimizersContainer._resolve_optimizer_factory(name)
-
-
 class InverseSqrtSchedule(LRSchedulersContainer):
     @dataclass(kw_only=True, slots=True)
     class Config(LRSchedulersContainer.Config):
-        def build(self, *, optimizers, training_steps):
-            def factor(step):
-                progress = (step + 1) / self.warmup_steps
-                return min(progress, 1 / math.sqrt(progress))
-
-            return InverseSqrtSchedule(optimizers, factor)
-
-
-class FirstLayerAC(FullAC):
-    """Recomputes only the first layer."""
-
-    @dataclass(kw_only=True, slots=True)
-    class Config(FullAC.Config):
         pass
 
-    def _wrap_block(self, module, *, base_fqn=None):
-        return super()._wrap_block(module, base_fqn=base_fqn) if base_fqn == "layers.0" else module
+    def __init__(self, config, *, optimizers, training_steps):
+        def factor(step):
+            progress = (step + 1) / config.warmup_steps
+            return min(progress, 1 / math.sqrt(progress))
+
+        # TorchTitan logs the rate through its own subclass of LambdaLR.
+        self.schedulers = [_HostLambdaLR(optimizer, factor) for optimizer in optimizers]
+
+
+@dataclass(kw_only=True, slots=True)
+class FirstLayerRemat(ActivationRematConfig):
+    """Recomputes only the first layer."""
+
+    save_regions: list[str] = field(default_factory=lambda: ["*"])
+
+    def block_policy(self, block_fqn):
+        policy = ActivationRematConfig.block_policy(self, block_fqn)
+        return replace(policy, save_regions=[]) if block_fqn == "layers.0" else policy
 
 
 class JsonMetrics(MetricsProcessor):
@@ -93,11 +94,11 @@ class JsonMetrics(MetricsProcessor):
         self.path = Path(dump_folder, config.file)
         self.path.parent.mkdir(parents=True, exist_ok=True)
 
-    def log(self, step, global_avg_loss, *arguments, **named):
-        super().log(step, global_avg_loss, *arguments, **named)
+    def log_async(self, step, global_avg_loss, *arguments, **named):
+        super().log_async(step, global_avg_loss, *arguments, **named)
         if torch.distributed.get_rank() == 0:
             with self.path.open("a") as file:
-                print(json.dumps({"step": step, "loss": global_avg_loss}), file=file)
+                print(json.dumps({"step": step, "loss": float(global_avg_loss)}), file=file)
 
 
 class SumValidator(BaseValidator):
@@ -105,34 +106,39 @@ class SumValidator(BaseValidator):
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseValidator.Config):
-        enable: bool = True
         documents: int = 16
 
-    def __init__(self, config, *, tokenizer, seq_len, loss_fn, metrics_processor, validation_context, **_):
+    def __init__(
+        self, config, *, tokenizer, seq_len, loss_fn, metrics_processor, parallelism, parallelism_context, **_
+    ):
         super().__init__(config)
         self.batch = held_out_batch(tokenizer, seq_len, config.documents)
         self.loss_fn = loss_fn
         self.metrics = metrics_processor
-        self.context = validation_context
+        self.parallelism = parallelism
+        self.context = parallelism_context
 
     @torch.no_grad()
     def validate(self, model_parts, step):
         (model,) = model_parts
-        device = next(model.parameters()).device
-        inputs, labels = self.batch
-        positions = inputs["positions"].to(device)
+        batch = self.batch.to_input_dict(next(model.parameters()).device)
         model.eval()
-        with self.context():
-            masks = model.get_attention_masks(positions=positions)
-            output = model(inputs["input"].to(device), positions=positions, attention_masks=masks)
-            loss, _ = self.loss_fn(output, labels.to(device))
+        with self.context.activate_spmd():
+            tokens, labels, arguments, _ = model.preprocess_inputs(
+                batch, parallelism_context=self.context, parallelism=self.parallelism
+            )
+            loss, _ = self.loss_fn(model(tokens, **arguments), labels)
         model.train()
         self.metrics.log_validation(loss=float(loss) / labels.numel(), step=step)
 
 
 def held_out_batch(tokenizer, seq_len, documents):
     loader = SumLoader.Config(first=10**9).build(
-        dp_world_size=1, dp_rank=0, tokenizer=tokenizer, seq_len=seq_len, local_batch_size=documents
+        dp_world_size=1,
+        dp_rank=0,
+        tokenizer=tokenizer,
+        max_context_length=seq_len,
+        num_tokens_per_microbatch=documents * seq_len,
     )
     return next(iter(loader))
 
@@ -147,5 +153,5 @@ class ClippingTrainer(Trainer):
     def train_step(self, data_iterator):
         super().train_step(data_iterator)
         with torch.no_grad():
-            for parameter in self.model_parts[0].parameters():
+            for parameter in self.engine.model_parts[0].parameters():
                 parameter.clamp_(-self.config.largest_weight, self.config.largest_weight)

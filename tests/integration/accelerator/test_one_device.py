@@ -9,8 +9,8 @@ import pytest
 from harness.ports import free_port
 from harness.real_run import RunFolder
 from tests.helpers.device_runs import EXPERTS, MUON, command, saved_loss
-from tests.helpers.doc_pages import follow, running
-from tests.helpers.readme_run import LAPTOP_COMMANDS, README
+from tests.helpers.doc_pages import running
+from tests.helpers.readme_run import LAPTOP_COMMANDS, write_example
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.errors import EXIT_DONE
 from torchtitan_diloco.store.folder import RunPaths
@@ -134,15 +134,13 @@ def test_eval_and_an_export_score_as_the_validation_did(suite):
     assert again.held_out_loss == pytest.approx(trial.held_out_loss, abs=0.01)
 
 
-@pytest.mark.titan03
 @pytest.mark.real_processes
 def test_the_first_example_of_the_readme_survives_a_kill(suite, tmp_path):
-    port = str(free_port())
-    longer = {"29510": port, "100_000 #": "400_000\nlighthouse.heartbeat_timeout_s = 15 #"}
-    blocks = [(kind, text) for kind, text in README if kind != "bash"]
-    for old, new in longer.items():
-        blocks = [(kind, text.replace(old, new)) for kind, text in blocks]
-    follow(blocks, tmp_path)
+    write_example(tmp_path, free_port())
+    file = tmp_path / "run.toml"
+    # The pace keeps the run going for as long as the restart takes.
+    longer = "400_000\ndebug.pace_step_seconds = 0.1\nlighthouse.heartbeat_timeout_s = 15 #"
+    file.write_text(file.read_text().replace("100_000 #", longer))
     run = RunFolder(tmp_path / "outputs/run")
 
     def start(line):
@@ -153,8 +151,7 @@ def test_the_first_example_of_the_readme_survives_a_kill(suite, tmp_path):
 
     with ExitStack() as stack:
         start(LAPTOP_COMMANDS[0])
-        # The pace keeps the run going for as long as the restart takes.
-        lines = [f"{line} --pace_step_seconds 0.1" for line in LAPTOP_COMMANDS[1:]]
+        lines = LAPTOP_COMMANDS[1:]
         first, second = map(start, lines)
         until(lambda: joint() or second.poll() is not None, "a joint merge")
         killed = joint()[-1]["incarnation"]

@@ -93,13 +93,14 @@ def test_trainers_get_their_identity_and_none_of_what_would_override_the_configu
 ) -> None:
     monkeypatch.setenv("TORCHFT_LIGHTHOUSE", "http://elsewhere:1")
     monkeypatch.setenv("PET_NNODES", "4")
+    monkeypatch.setenv("DILOCO_ISLAND", "0")
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     run = start_run(steps=2)
     assert run.end() == 0, run.output
     log = logs(run, 1)
     assert '"--island.id", "1"' in log
-    assert "TORCHFT_" not in log and "PET_" not in log
+    assert "TORCHFT_" not in log and "PET_" not in log and "DILOCO_ISLAND" not in log
     assert f'"TORCHTITAN_DILOCO_RUN_ID": "{run.record()["run_id"]}"' in log
     assert f'"TORCHTITAN_DILOCO_INCARNATION": "{incarnations(run, 1)[0]}"' in log
     assert re.search(r'"OMP_NUM_THREADS": "[1-9]', log)

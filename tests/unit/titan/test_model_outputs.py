@@ -1,24 +1,20 @@
 """Islands compare what the user's model computes, whatever its source text and their own settings."""
 
-import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import count
 
 import pytest
 import torch
 from torchtitan.config.override import derive
-from torchtitan.models.common import Embedding
-from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 
 from tests.helpers import islands, team_project, tiny
-from tests.helpers.team_project import PROJECT, island_config
+from tests.helpers.team_project import Embedding, add_hook, island_config, model_of, qwen3_moe_debug
 from torchtitan_diloco.outer.history.amendments import differences, differing_values
 from torchtitan_diloco.outer.spec import MODEL_OUTPUTS, describe_differences, identity_settings
 from torchtitan_diloco.titan.model import outputs
+from torchtitan_diloco.util.versions import TITAN_03
 
-sys.path.append(str(PROJECT))
-
-from sums import config_registry as team
+team = team_project.team_module("config_registry")
 
 pytestmark = pytest.mark.ci
 TWO = 'job.base = "team:config"\nsemi_sync = {method = "diloco", num_islands = 2}\ndata.loader_ranks = 1\n'
@@ -39,8 +35,11 @@ class Changed(Embedding):
 
 def experts():
     config = team.small()
-    config.model_spec = qwen3_moe_debug().model_spec
-    del config.model_spec.model.layers[2:]
+    if TITAN_03:
+        config.model_spec = qwen3_moe_debug().model_spec
+    else:
+        config.model = qwen3_moe_debug(seq_len=32, attn_backend="flex").model
+    del model_of(config).layers[2:]
     return config
 
 
@@ -52,7 +51,7 @@ def site(tmp_path, monkeypatch):
     def site(change=Changed.change, *flags, base=team.small):
         def config():
             config = base()
-            model = config.model_spec.model
+            model = model_of(config)
             model.tok_embeddings = derive(model.tok_embeddings, Changed.Config)
             return config
 
@@ -151,8 +150,8 @@ def job(tmp_path, monkeypatch):
 
         def config():
             config = team.small()
-            config.model_spec = replace(config.model_spec, post_optimizer_build_fn=give_factor)
-            model = config.model_spec.model
+            add_hook(config, give_factor)
+            model = model_of(config)
             model.tok_embeddings = derive(model.tok_embeddings, kind.Config)
             return config
 

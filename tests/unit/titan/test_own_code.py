@@ -1,7 +1,7 @@
 """A team's own classes are kept as they are, or refused by name. The classes are those of examples/team_project."""
 
 import json
-import sys
+import re
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -10,18 +10,22 @@ import pytest
 import torch
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.loss import CrossEntropyLoss
-from torchtitan.components.metrics import MetricsProcessor
-from torchtitan.components.optimizer import LRSchedulersContainer
-from torchtitan.components.validate import Validator
 from torchtitan.config.override import derive, override
 from torchtitan.models.common import RMSNorm
-from torchtitan.models.common.attention import FlexAttention
-from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 from torchtitan.trainer import Trainer
 
 from harness.events import events
 from tests.helpers import held_out_run, team_project
-from tests.helpers.team_project import ALONE, PROJECT, island_config, train_island, train_plain
+from tests.helpers.team_project import (
+    ALONE,
+    island_config,
+    model_of,
+    part,
+    qwen3_moe_debug,
+    set_part,
+    train_island,
+    train_plain,
+)
 from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config, to_toml
 from torchtitan_diloco.config.run_defaults import RunDefaults
@@ -29,13 +33,20 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import differences
 from torchtitan_diloco.outer.samples.assignment import FIRST_SEQUENCE
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
+from torchtitan_diloco.titan.api import LRSchedulersContainer, metrics
 from torchtitan_diloco.titan.loaders.upstream import FoldedData, first_digest
 from torchtitan_diloco.titan.own_code.checks import require_loader_parts
+from torchtitan_diloco.util.versions import TITAN_03
 
-sys.path.append(str(PROJECT))
+if TITAN_03:
+    from torchtitan.components.validate import Validator
+else:
+    from torchtitan.components.data import GrainDataLoader
+    from torchtitan.components.validator import Validator
 
-from sums import config_registry as team
-from sums import data, training
+team = team_project.team_module("config_registry")
+data = team_project.team_module("data")
+training = team_project.team_module("training")
 
 pytestmark = pytest.mark.ci
 ISLAND = Path("outputs/run/island-0")
@@ -60,9 +71,9 @@ def use(tmp_path, monkeypatch):
     def use(*changes, text=ALONE):
         def function():
             config = team.small()
-            del config.model_spec.model.layers[1:]
+            del model_of(config).layers[1:]
             config.training.steps = 4
-            config.checkpoint.interval = 2
+            part(config, "checkpoint").interval = 2
             for change in changes:
                 config = change(config) or config
             return config
@@ -84,16 +95,19 @@ def with_stock_tokenizer(config):
     Path("text.txt").write_text("\n\n".join(f"And the king had {i} sons in the land." for i in range(200)))
     config.tokenizer = HuggingFaceTokenizer.Config()
     config.hf_assets_path = "bundled:bpe2048"
-    llama = config.model_spec.model
+    llama = model_of(config)
     llama.vocab_size = llama.tok_embeddings.num_embeddings = llama.lm_head.out_features = 2048
 
 
 def with_text_loader(config):
-    config.dataloader = data.NoSpacesLoader.Config(dataset="sums", infinite=False)
+    config.dataloader = team.one_pass().dataloader
 
 
 def with_registered_dataset(config):
-    config.dataloader = data.HuggingFaceTextDataLoader.Config(dataset="sums")
+    if TITAN_03:
+        config.dataloader = data.HuggingFaceTextDataLoader.Config(dataset="sums")
+    else:
+        config.dataloader = GrainDataLoader.Config(dataset=team.one_pass().dataloader.dataset, shuffle=False)
 
 
 class CountingCheckpoints(CheckpointManager):
@@ -120,30 +134,16 @@ class QuietValidator(Validator):
         super().validate(model_parts, step)
 
 
-class DoubledQueries(FlexAttention):
-    @dataclass(kw_only=True, slots=True)
-    class Config(FlexAttention.Config):
-        factor: float = 2.0
-
-    def __init__(self, config):
-        super().__init__(config)
-        self.factor = config.factor
-
-    def forward(self, q_BLNH, k_BLNH, v_BLNH, **options):
-        return super().forward(self.factor * q_BLNH, k_BLNH, v_BLNH, **options)
-
-
 def with_checkpointer(config):
-    config.checkpoint = derive(config.checkpoint, CountingCheckpoints.Config)
+    set_part(config, "checkpoint", derive(part(config, "checkpoint"), CountingCheckpoints.Config))
 
 
 def with_validator_subclass(config):
-    config.validator = QuietValidator.Config(
-        enable=True, steps=1, dataloader=data.SumLoader.Config(first=999)
-    )
+    switch = {"enable": True} if TITAN_03 else {}
+    config.validator = QuietValidator.Config(steps=1, dataloader=data.SumLoader.Config(first=999), **switch)
 
 
-@override(target=MetricsProcessor.Config)
+@override(target=metrics.MetricsProcessor.Config)
 def json_metrics(config):
     return derive(config, training.JsonMetrics.Config)
 
@@ -158,7 +158,9 @@ CHANGES = (
 
 
 @pytest.mark.parametrize(
-    "changes", [(), *zip(CHANGES), team.EXTENSIONS], ids=lambda c: c[0].__name__ if len(c) == 1 else len(c)
+    "changes",
+    [*(pytest.param(each, marks=pytest.mark.slow) for each in [(), *zip(CHANGES)]), team.EXTENSIONS],
+    ids=lambda c: c[0].__name__ if len(c) == 1 else len(c),
 )
 def test_one_island_equals_plain_torchtitan_bit_for_bit(use, changes):
     function = use(*changes)
@@ -169,7 +171,7 @@ def test_one_island_equals_plain_torchtitan_bit_for_bit(use, changes):
 
 
 def never_mentions_checkpoints(config):
-    config.checkpoint = CheckpointManager.Config()
+    set_part(config, "checkpoint", CheckpointManager.Config() if TITAN_03 else None)
 
 
 def test_a_function_that_never_mentions_checkpoints_saves_a_model_that_can_train_on(use):
@@ -191,7 +193,7 @@ def test_a_function_that_never_mentions_checkpoints_saves_a_model_that_can_train
     ],
 )
 def test_less_than_the_whole_state_is_saved_only_on_request(use, in_function, flags, enable, model_only):
-    use(lambda config: setattr(config, "checkpoint", CheckpointManager.Config(**in_function)))
+    use(lambda config: set_part(config, "checkpoint", CheckpointManager.Config(**in_function)))
     section = load_config("run.toml", flags).config.checkpoint
     assert (section.enable, section.last_save_model_only) == (enable, model_only)
 
@@ -222,9 +224,24 @@ def test_a_subclass_of_the_validator_and_an_override_of_the_metrics_are_kept(use
     assert len((ISLAND / "losses.jsonl").read_text().splitlines()) == len(events(ISLAND, "inner")) == 4
 
 
+@pytest.mark.titan03
 def test_a_subclass_of_flex_attention_keeps_its_forward_on_a_cpu(use):
+    from torchtitan.models.common.attention import FlexAttention
+
+    class DoubledQueries(FlexAttention):
+        @dataclass(kw_only=True, slots=True)
+        class Config(FlexAttention.Config):
+            factor: float = 2.0
+
+        def __init__(self, config):
+            super().__init__(config)
+            self.factor = config.factor
+
+        def forward(self, q_BLNH, k_BLNH, v_BLNH, **options):
+            return super().forward(self.factor * q_BLNH, k_BLNH, v_BLNH, **options)
+
     def doubled(config):
-        attention = config.model_spec.model.layers[0].attention
+        attention = model_of(config).layers[0].attention
         attention.inner_attention = derive(attention.inner_attention, DoubledQueries.Config)
 
     use()
@@ -289,7 +306,8 @@ def test_a_key_with_adams_default_is_not_ignored_by_another_optimizer(use, defau
 def test_validate_turns_off_cuda_graphs_as_the_trainer_does(use, capsys):
     def with_graphs(_):
         config = qwen3_moe_debug()
-        config.training.disable_cuda_graphs = False
+        if TITAN_03:  # later versions turn them on
+            config.training.disable_cuda_graphs = False
         return config
 
     use(with_graphs)
@@ -297,7 +315,19 @@ def test_validate_turns_off_cuda_graphs_as_the_trainer_does(use, capsys):
     assert code == 0, text[-1000:]
 
 
+@pytest.mark.skipif(TITAN_03, reason="the next test has the components of TorchTitan 0.3")
 def test_the_file_changes_only_what_it_names(use):
+    use(team.add_optimizer, team.add_checkpointing_policy, with_text_loader)
+    config = island_config(
+        "--optimizer.lr=0.5", "--optimizer.beta2=0.25", "--activation_checkpoint.determinism_check=none"
+    )
+    assert config.optimizer.optimizers == [training.Lion.Config(pattern=".*", lr=0.5, betas=(0.9, 0.25))]
+    assert config.dataloader == team.one_pass().dataloader
+    assert config.activation_remat == training.FirstLayerRemat(determinism_check="none")
+
+
+@pytest.mark.titan03
+def test_the_file_changes_only_what_it_names_on_03(use):
     use(team.add_optimizer, team.add_checkpointing_policy, with_text_loader)
     config = island_config(
         "--optimizer.lr=0.5",
@@ -311,6 +341,7 @@ def test_the_file_changes_only_what_it_names(use):
     assert config.activation_checkpoint == training.FirstLayerAC.Config(debug=True)
 
 
+@pytest.mark.titan03  # later loaders have no dataset_path
 def test_a_loaders_jsonl_file_is_not_taken_for_conversations(use):
     use(lambda config: setattr(config.dataloader, "dataset_path", "documents.jsonl"))
     config = island_config()
@@ -322,14 +353,16 @@ def test_a_loaders_jsonl_file_is_not_taken_for_conversations(use):
 
 def test_values_that_no_file_can_hold_survive_the_saved_configuration(use):
     def exotic(config):
-        config.lr_scheduler.decay_type = "inverse_sqrt"
-        config.dataloader.dataset_path = ["a", "b"]
+        part(config, "lr_scheduler").decay_type = "inverse_sqrt"
+        if TITAN_03:
+            config.dataloader.dataset_path = ["a", "b"]
 
     use(team.add_optimizer, team.add_schedule, exotic)
     first = load_config("run.toml").config
     Path("run.toml").write_text(to_toml(first))
     assert load_config("run.toml").config == first
-    assert island_config().dataloader.dataset_path == ["a", "b"]
+    assert island_config().lr_scheduler.decay_type == "inverse_sqrt"
+    assert not TITAN_03 or island_config().dataloader.dataset_path == ["a", "b"]
     train_island()
     assert cli.dispatch(["export", "outputs/run", "-o", "model"]) == 0
 
@@ -372,18 +405,22 @@ class Clashing(Trainer):
             "optimizer.eps = 0.1",
             "optimizer.eps: Lion of job.base has no such setting",
         ),
-        (team.add_optimizer, 'optimizer.name = "Muon"', "optimizer.name: LionOptimizers"),
+        (team.add_optimizer, 'optimizer.name = "Muon"', "optimizer.name: Lion"),
         (team.add_optimizer, 'optimizer.param_groups = [{pattern = "norm"}]', "optimizer.param_groups: Lion"),
         (team.add_optimizer, 'semi_sync.merge.method = "fisher"', '"Lion", which has no Adam moments'),
         (team.add_loss, "loss.z_loss = 0.1", "loss.z_loss: needs the cross-entropy"),
         (team.add_loss, "loss.num_chunks = 2", "not chunked"),
         (team.add_validator, "validation.sequences = 8", "validation.sequences: SumValidator"),
-        (team.add_metrics, "training.dataloader.num_workers = 2", "num_workers: SumLoader"),
+        (
+            team.add_metrics,
+            "training.dataloader.num_workers = 2",
+            "num_workers: SumLoader" if TITAN_03 else "num_workers = 2: not supported",
+        ),
         (with_registered_dataset, 'training.dataset = "sum"', '"sum" is not among'),
         (team.add_metrics, 'data.sources = [{path = "corpus"}]', "job.base has CharacterTokenizer"),
         (team.add_metrics, "data = {loader_ranks = 1, shared = false}", "data.loader_ranks: (1) splits"),
-        (lambda c: setattr(c, "lr_scheduler", StepSchedule.Config()), "", "does not use LambdaLR"),
-        (lambda c: derive(c, OwnLoop.Config), "", "OwnLoop.train never calls batch_generator"),
+        (lambda c: set_part(c, "lr_scheduler", StepSchedule.Config()), "", "does not use LambdaLR"),
+        (lambda c: derive(c, OwnLoop.Config), "", "batch_generator, should_continue_training"),
         (lambda c: derive(c, Clashing.Config), "", "Clashing defines method"),
     ],
 )
@@ -397,9 +434,12 @@ def test_validate_names_what_is_wrapped_replaced_and_changed(use, capsys):
     use(*team.EXTENSIONS, with_stock_tokenizer, text=TWO + CORPUS)
     code, output = validate(capsys, "--training.steps=8")
     assert code == 0
-    assert "adds its behaviour to the trainer (ClippingTrainer), metrics (JsonMetrics), tokenizer" in output
+    assert re.search(
+        r"adds its behaviour to the trainer \(ClippingTrainer\).* metrics \(JsonMetrics\), tokenizer", output
+    )
     assert "warning: job.base: dataloader is CorpusDataLoader instead of the function's SumLoader" in output
-    assert "changes dump_folder, training.steps\n" in output
+    changed = re.search("the plug-in changes (.*)", output)[1].split(", ")
+    assert {name for name in changed if "max_context_length" not in name} == {"dump_folder", "training.steps"}
     assert "SumValidator reads its own data, so validation on the held-out share is off" in output
     assert load_config("run.toml").config.validation.sequences == 0
 
@@ -471,17 +511,26 @@ class Numbers(data.SumLoader):
         return [number] * (self.seq_len + 1)
 
 
+def labels_of(batch):
+    return batch[1] if TITAN_03 else batch.labels
+
+
 def read(island, ranks, steps, saved=None):
     """Return the documents that all ranks of one of two islands read, and their checkpoint state."""
     numbers = []
     state = {}
     for rank in range(ranks):
         folded = FoldedData(4, island, 2)
-        shape = {"tokenizer": None, "seq_len": 1, "local_batch_size": 1}
+        sizes = (
+            ("seq_len", "local_batch_size")
+            if TITAN_03
+            else ("max_context_length", "num_tokens_per_microbatch")
+        )
+        shape = {"tokenizer": None, **dict.fromkeys(sizes, 1)}
         loader = folded.intercept(Numbers.Config()).build(dp_rank=rank, dp_world_size=ranks, **shape)
         if saved:
             folded.load_state_dict(saved)
-        numbers += [int(labels) for _, labels in islice(loader, steps)]
+        numbers += [int(labels_of(batch)) for batch in islice(loader, steps)]
         state |= folded.state_dict()
     return numbers, state
 
@@ -511,6 +560,7 @@ def test_an_added_island_is_refused_until_the_data_is_split_for_it():
 
 
 @pytest.mark.parametrize("before, after", [(0, 2), (2, 3)])
+@pytest.mark.slow
 def test_another_split_reads_from_the_beginning_only_if_asked(use, before, after):
     use()
     train_island(f"--data.loader_ranks={before}", "--training.steps=2")
@@ -533,23 +583,24 @@ def branch_of(origin, *flags):
 
 @pytest.mark.parametrize("origin", ["step-4", "milestones/step-4"])
 @pytest.mark.parametrize("changes", [(), (with_text_loader,)], ids=["own", "subclass"])
+@pytest.mark.slow
 def test_a_branch_continues_the_data_of_its_run(use, origin, changes, monkeypatch):
     use(*changes)
     trained = []
     step = Trainer.train_step
 
-    def recording(trainer, batches):
-        drawn = next(batches)
-        trained.append(drawn[1].tolist())
-        step(trainer, iter([drawn]))
+    def record(batch):
+        trained.append(labels_of(batch).tolist())
+        return batch
 
-    monkeypatch.setattr(Trainer, "train_step", recording)
+    monkeypatch.setattr(Trainer, "train_step", lambda trainer, batches: step(trainer, map(record, batches)))
     train_island(*MERGING, "--job.name=whole", "--training.steps=6")
     train_island(*MERGING)
     assert list(branch_of(ISLAND / "checkpoint" / origin).values()) == [12]
     assert trained[-2:] == trained[4:6]
 
 
+@pytest.mark.slow
 def test_a_branch_that_cannot_continue_the_data_stops_until_it_may_begin_again(use):
     use()
     train_island(*MERGING, "--data.loader_ranks=2")
@@ -559,6 +610,7 @@ def test_a_branch_that_cannot_continue_the_data_stops_until_it_may_begin_again(u
     assert list(branch_of(origin, "--data.loader_ranks=1", EXCLUDED).values()) == [4]
 
 
+@pytest.mark.slow
 def test_a_milestone_from_before_batches_were_counted_stops_a_branch(use, monkeypatch):
     use()
     with monkeypatch.context() as earlier:
@@ -599,8 +651,10 @@ def test_the_export_has_exactly_the_trained_model(use, method, capsys, monkeypat
     train_island(f"--semi_sync.method={method}", "--training.steps=4", *memory)
     assert cli.dispatch(["export", "outputs/run", "-o", "model"]) == 0
     assert "the format is safetensors, because" in capsys.readouterr().out
-    loss = team_project.held_out_loss(team_project.exported("model"))
+    loss = team_project.held_out_loss("model")
     assert loss == pytest.approx(events(ISLAND, "validation")[-1]["loss"], abs=1e-6)
+    with pytest.raises(UserError, match="outputs is not an export of this model"):
+        team_project.held_out_loss("outputs")
     assert cli.dispatch(["export", "outputs/run", "-o", "dcp", "--format=dcp"]) == 0
     capsys.readouterr()
     assert (
@@ -613,11 +667,11 @@ def test_the_export_has_exactly_the_trained_model(use, method, capsys, monkeypat
 
 def with_qk_norm(config):
     norm = RMSNorm.Config(normalized_shape=16, elementwise_affine=False)
-    config.model_spec.model.layers[0].attention.qk_norm = norm
+    model_of(config).layers[0].attention.qk_norm = norm
 
 
 def with_other_eps(config):
-    config.model_spec.model.layers[0].ffn_norm.eps = 0.1
+    model_of(config).layers[0].ffn_norm.eps = 0.1
 
 
 @pytest.mark.parametrize(
@@ -631,6 +685,7 @@ def with_other_eps(config):
         (team.add_optimizer, ""),
     ],
 )
+@pytest.mark.slow
 def test_eval_scores_the_trained_model_and_no_export_declares_another(use, change, name, capsys):
     use(with_stock_tokenizer, change, text=ALONE + CORPUS)
     train_island("--validation.steps=-1")

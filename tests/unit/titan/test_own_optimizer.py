@@ -1,6 +1,5 @@
 """A write of the parameters holds with the user's optimizer, or the island refuses that optimizer before it joins."""
 
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -12,16 +11,14 @@ from torch import nn
 from harness.events import events
 from tests.helpers import keeping_optimizers as keeping
 from tests.helpers import team_project
-from tests.helpers.team_project import PROJECT, train_island
+from tests.helpers.team_project import train_island
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.master_copies import MasterCopies, find_masters
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.island.optimizer_trial import try_write
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
-sys.path.append(str(PROJECT))
-
-from sums import config_registry as team
+team = team_project.team_module("config_registry")
 
 pytestmark = pytest.mark.ci
 FILE = """
@@ -39,10 +36,10 @@ def train(tmp_path, monkeypatch):
 
     def config():
         config = keeping.with_optimizer(team.add_validator(team.small()))
-        del config.model_spec.model.layers[1:]
+        del team_project.model_of(config).layers[1:]
         config.training.steps = 8
         config.validator.freq = 3
-        config.checkpoint.interval = 4
+        team_project.part(config, "checkpoint").interval = 4
         return config
 
     def train(factory, *flags):
@@ -69,6 +66,7 @@ def test_master_copies_change_no_bit_of_a_run_or_of_its_resume(train, factory, f
     assert train(factory, *resume) == train(keeping.Sign, *resume)
 
 
+@pytest.mark.slow
 def test_master_copies_of_bfloat16_weights_keep_their_precision_in_a_resume(train):
     flags = ("--training.dtype=bfloat16", "--semi_sync.method=none")
     whole = train(keeping.InState, *flags)["logged"]
@@ -137,7 +135,8 @@ SHORT_OUTER_STEP = (*LONG_SYNCS, "--semi_sync.outer.adaptive=false", "--semi_syn
 REBASED = ("--semi_sync.fragments=2", "--semi_sync.overlap=1", "--semi_sync.apply=rebase")
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(REBASED, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("flags", [(), REBASED])
+@pytest.mark.slow
 def test_an_optimizer_that_cannot_be_tried_trains_as_if_it_were_not_watched(train, monkeypatch, flags):
     watched = train(built_once(keeping.Sign), *SHORT_OUTER_STEP, *flags)
     monkeypatch.setattr("torchtitan_diloco.trainer.write_check", lambda *_: None)
@@ -149,6 +148,32 @@ def test_an_optimizer_that_cannot_be_tried_is_refused_once_it_undoes_a_sync(trai
     with pytest.raises(UserError, match="a step of the optimizer BuiltOnce has undone a sync"):
         train(built_once(keeping.InState), *SHORT_OUTER_STEP, *flags)
     assert max(each["step"] for each in events(Path("BuiltOnce/run/island-0"), "inner")) <= 16
+
+
+@pytest.mark.slow
+def test_a_hook_that_undoes_a_sync_is_refused_with_torchtitans_own_optimizer(monkeypatch):
+    def keep_weights(optimizers, model_parts, _):
+        kept = {}
+
+        @torch.no_grad()
+        def restore(*_):
+            for parameter, weights in kept.items():
+                parameter.copy_(weights)
+
+        def keep(*_):
+            kept.update({each: each.detach().clone() for each in model_parts[0].parameters()})
+
+        optimizers.optimizers[0].register_step_pre_hook(restore)
+        optimizers.optimizers[0].register_step_post_hook(keep)
+
+    def config():
+        config = team.small()
+        team_project.add_hook(config, keep_weights)
+        return config
+
+    team_project.register(monkeypatch, config, FILE)
+    with pytest.raises(UserError, match="has undone a sync"):
+        train_island(*SHORT_OUTER_STEP)
 
 
 class Alone:

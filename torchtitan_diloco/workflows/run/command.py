@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import cycle, islice, takewhile
 from pathlib import Path
 
+from torchtitan_diloco.config.island_variable import ISLAND
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.accelerator import NO_DEVICES
 from torchtitan_diloco.store.events import INCARNATION, RUN_ID, TOGETHER
@@ -65,6 +66,7 @@ def trainer_environment(
         loopback_only: Whether every peer is on this machine.
     """
     environment = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
+    environment.pop(ISLAND, None)
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     environment.setdefault("OMP_NUM_THREADS", str(max(1, cores // total_ranks)))
     if loopback_only:

@@ -1,0 +1,97 @@
+"""The team's tokenizer, its own loader, and a dataset for a subclass of TorchTitan's loader."""
+
+import random
+from dataclasses import dataclass
+
+import torch
+from datasets import Dataset
+from torchtitan.components.dataloader import BaseDataLoader
+from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.components.tokenizer import BaseTokenizer
+from torchtitan.hf_datasets import DatasetConfig
+from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLoader
+
+ALPHABET = "0123456789+= ^$"
+
+
+def document(number: int, sums: int = 16) -> str:
+    """Return one document of an endless corpus, such as "12+30=42 7+1=8"."""
+    draw = random.Random(number)
+    pairs = [(draw.randrange(50), draw.randrange(50)) for _ in range(sums)]
+    return " ".join(f"{a}+{b}={a + b}" for a, b in pairs)
+
+
+class CharacterTokenizer(BaseTokenizer):
+    """One token for each character. It needs no files."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseTokenizer.Config):
+        pass
+
+    def __init__(self, config, *, tokenizer_path):
+        super().__init__()
+        self.eos_id = ALPHABET.index("$")
+
+    def encode(self, text, add_bos=False, add_eos=False):
+        return [ALPHABET.index(character) for character in "^" * add_bos + text + "$" * add_eos]
+
+    def decode(self, ids):
+        return "".join(ALPHABET[i] for i in ids if ALPHABET[i] not in "^$")
+
+    def get_vocab_size(self):
+        return len(ALPHABET)
+
+
+class SumLoader(BaseDataLoader):
+    """Makes one sequence of each document. Rank r of D reads the documents r, r + D, r + 2D and so on."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseDataLoader.Config):
+        first: int = 0
+        """The number of the first document."""
+        infinite: bool = True
+        """Set by TorchTitan's validator. The corpus is endless either way."""
+
+    def __init__(self, config, *, dp_world_size, dp_rank, tokenizer, seq_len, local_batch_size, **_):
+        self.first = config.first + dp_rank
+        self.stride = dp_world_size
+        self.tokenizer = tokenizer
+        self.seq_len = seq_len
+        self.rows = local_batch_size
+        self.read = 0
+
+    def __iter__(self):
+        while True:
+            numbers = [self.first + (self.read + row) * self.stride for row in range(self.rows)]
+            self.read += self.rows
+            tokens = torch.tensor([self.sequence(number) for number in numbers])
+            positions = torch.arange(self.seq_len).repeat(self.rows, 1)
+            yield {"input": tokens[:, :-1], "positions": positions}, tokens[:, 1:]
+
+    def sequence(self, number):
+        return self.tokenizer.encode(document(number, self.seq_len), add_bos=True)[: self.seq_len + 1]
+
+    def state_dict(self):
+        return {"read": self.read}
+
+    def load_state_dict(self, state_dict):
+        self.read = state_dict["read"]
+
+
+DATASETS["sums"] = DatasetConfig(
+    path="generated",
+    loader=lambda path: Dataset.from_dict({"text": [document(number) for number in range(200)]}),
+    sample_processor=lambda row: row["text"],
+)
+
+
+class NoSpacesLoader(HuggingFaceTextDataLoader):
+    """TorchTitan's text loader, which leaves the spaces out of the loss."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(HuggingFaceTextDataLoader.Config):
+        pass
+
+    def __iter__(self):
+        for inputs, labels in super().__iter__():
+            yield inputs, labels.masked_fill(labels == ALPHABET.index(" "), IGNORE_INDEX)
