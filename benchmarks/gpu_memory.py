@@ -10,6 +10,7 @@ import multiprocessing
 import os
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -18,14 +19,15 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch._subclasses.fake_tensor import FakeTensorMode, unset_fake_temporarily
 from torch.distributed._tools.mem_tracker import MemTracker
-from torchtitan.distributed.activation_checkpoint import SelectiveAC
 
 from harness.absent_ranks import gather_fsdp_boxes
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.island import muon
 from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.api import Trainer, local_batch_size
+from torchtitan_diloco.train import end
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.plan.model_size import parameter_count
 from torchtitan_diloco.workflows.plan.resources import tensor_memory
 
@@ -44,7 +46,8 @@ CASES = {
     "8b-tp": (
         "llama3_8b",
         32,
-        "--parallelism.tensor_parallel_degree=4 --parallelism.spmd_backend=partial_dtensor",
+        "--parallelism.tensor_parallel_degree=4"
+        + (" --parallelism.spmd_backend=partial_dtensor" if TITAN_03 else ""),
     ),
     "1b-tied": ("llama3_8b", 4, "--model.flavor=1B"),
 }
@@ -62,13 +65,54 @@ class Tracker(MemTracker):
 
 def use_gpu_like_kernels() -> None:
     """Like FlexAttention, keep no mask for the backward pass, and be saved by selective checkpointing."""
-    attention, saved = F.scaled_dot_product_attention, SelectiveAC.get_save_ops
+    attention = F.scaled_dot_product_attention
     F.scaled_dot_product_attention = lambda *qkv, attn_mask, **options: attention(
         *qkv, is_causal=True, **options
     )
-    SelectiveAC.get_save_ops = lambda self: {
-        *saved(self),
-        torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default,
+    if TITAN_03:
+        from torchtitan.distributed.activation_checkpoint import SelectiveAC
+
+        saved = SelectiveAC.get_save_ops
+        flash = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu.default
+        SelectiveAC.get_save_ops = lambda self: {*saved(self), flash}
+    else:
+        from torch_remat import _api, _view
+
+        cpu.adapt.kernels.DocumentMasks = one_document_per_row
+        _api._make_placeholder_tensor = placeholder
+        _api._is_placeholder = _view._is_placeholder = lambda x: hasattr(
+            x.untyped_storage(), "is_placeholder"
+        )
+
+
+def placeholder(metadata: Any, message: str, *, requires_grad: bool = False) -> torch.Tensor:
+    """Stand for an output that the recomputation skips. torch_remat's null storage does not fit a fake tensor."""
+    tensor = torch.empty((), dtype=metadata.dtype).expand(metadata.shape).detach()
+    tensor.untyped_storage().is_placeholder = True
+    return tensor.requires_grad_(requires_grad)
+
+
+def one_document_per_row(positions: torch.Tensor, length: int) -> Any:
+    """Return masks of the right sizes that take no memory. Fake positions do not show where documents begin."""
+    mask = torch.ones(1, dtype=torch.bool).expand(length, length)
+    return SimpleNamespace(masks=[mask] * (len(positions) // length))
+
+
+def zero_batch(trainer: Trainer) -> dict[str, Any]:
+    """Return the arguments of one pass."""
+    tokens = torch.zeros(local_batch_size(trainer), trainer.config.training.seq_len, dtype=torch.int64)
+    inputs = {"input": tokens, "positions": tokens}
+    if TITAN_03:
+        return {"input_dict": inputs, "labels": tokens, "global_valid_tokens": torch.tensor(1)}
+    from torchtitan_diloco.titan.engine import as_microbatch
+
+    trainer.engine.flops_estimator = lambda batch: 0  # it reads the positions, which have no values
+    trainer.device = torch.device("cpu")  # fake tensors tell it from "cpu:0"
+    microbatch = as_microbatch((inputs, tokens))
+    return {
+        "microbatch_groups": [[microbatch]],
+        "global_loss_token_counts": microbatch.loss_token_counts,
+        "global_routing_token_counts": microbatch.routing_token_counts,
     }
 
 
@@ -80,10 +124,12 @@ def tracked_peak(config: Any) -> int:
         model.init_weights = lambda **_: None
         return to_empty(model, **options)
 
-    config.dataloader = mock.MagicMock()
-    with mock.patch.object(torch.nn.Module, "to_empty", allocate):
+    with (
+        mock.patch.object(torch.nn.Module, "to_empty", allocate),
+        mock.patch.object(type(config.dataloader), "build"),
+    ):
         trainer = Trainer(config)
-    tokens = torch.zeros(config.training.local_batch_size, config.training.seq_len, dtype=torch.int64)
+    batch = zero_batch(trainer)
     tracker = Tracker()
     for parameter in trainer.model_parts[0].parameters():
         parameter.grad = torch.zeros_like(parameter)  # CUDA graphs and accumulation keep the gradients
@@ -95,8 +141,7 @@ def tracked_peak(config: Any) -> int:
     state = trainer.checkpointer.states["model"].state_dict()
     tracker.track_external(*trainer.model_parts, *trainer.optimizers, *state.values())
     with tracker:
-        batch = {"input": tokens, "positions": tokens}
-        trainer.forward_backward_step(input_dict=batch, labels=tokens, global_valid_tokens=torch.tensor(1))
+        trainer.forward_backward_step(**batch)
         trainer.optimizers.step()
     return sum(
         peak["Total"] for device, peak in tracker.get_tracker_snapshot("peak").items() if device.type == "cpu"
@@ -133,3 +178,4 @@ if __name__ == "__main__":
             print(
                 f"{case:<8} plan {estimate / 1e9:5.1f} GB  tracker {tracked / 1e9:5.1f} GB  ratio {estimate / tracked:.2f}"
             )
+    end(0)  # at a normal exit, Triton's bindings report leaks

@@ -41,12 +41,10 @@ import torch
 from torchtitan.components.loss import CrossEntropyLoss
 from torchtitan.experiments.torchft import trainer as upstream
 from torchtitan.experiments.torchft.checkpoint import TorchFTCheckpointManager
-from torchtitan.experiments.torchft.config.job_config import FaultTolerance, FaultTolerantModelSpec
+from torchtitan.experiments.torchft.config.job_config import FaultTolerance
 from torchtitan.experiments.torchft.diloco import fragment_llm
 from torchtitan.experiments.torchft.optimizer import TorchFTOptimizersContainer
 from torchtitan.experiments.torchft.trainer import FaultTolerantTrainer
-from torchtitan.models.common.config_utils import decoder_vocab_size
-from torchtitan.tools.logging import init_logger
 from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.config.load import load_config, take_config_file
@@ -54,9 +52,18 @@ from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.store.events import INCARNATION, Trace
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import init_logger
+from torchtitan_diloco.titan.attributes import alias
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.train import end
 from torchtitan_diloco.util.process import die_with_parent
+from torchtitan_diloco.util.versions import TITAN_03
+
+if not TITAN_03:
+    from torchtitan.experiments.torchft.optimizer import TorchFTOptim
+
+    from torchtitan_diloco.titan.engine import as_microbatch
+    from torchtitan_diloco.titan.installed import internals
 
 NEVER = 1 << 40
 
@@ -70,21 +77,32 @@ class PacedTrainer(FaultTolerantTrainer):
         """Number of this island."""
         pace_step_seconds: float = 0.0
         """Stretch every inner step to this wall time by sleeping."""
+        tokens_per_step: int = 0
         outer_lr: float = 0.7
         outer_momentum: float = 0.9
 
     config: Config
     metrics_processor: IslandMetrics
 
+    if not TITAN_03:
+        ft_manager = alias("engine.ft_manager")
+        model_parts = alias("engine.model_parts")
+        ntokens_seen = alias("engine.ntokens_seen")
+        optimizers = alias("engine.optim.optimizers")
+        step = alias("engine.num_completed_steps")
+
+        def microbatch_generator(self, batches: Any) -> Any:
+            self.metrics_processor.num_flops_per_token = internals.flops_per_token(self.engine)
+            return super().microbatch_generator(map(as_microbatch, batches))
+
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         cpu.adapt_model(self.model_parts)
         self.trace = Trace(Path(config.dump_folder), config.island, os.environ.get(INCARNATION, "torchft"))
         self.trace.state("running")
-        training = config.training
         self.metrics_processor.trace = self.trace
-        self.metrics_processor.last_step = training.steps
-        self.metrics_processor.tokens_per_step = training.local_batch_size * training.seq_len
+        self.metrics_processor.last_step = config.training.steps
+        self.metrics_processor.tokens_per_step = config.tokens_per_step
         # Hooks run in the order of their registration, and DiLoCo's comes when training begins.
         self.optimizers.register_step_post_hook(self._rest)
         self._vote: tuple[int, bool] | None = None  # this step's slot, and whether it was committed
@@ -98,7 +116,7 @@ class PacedTrainer(FaultTolerantTrainer):
         build = upstream.maybe_semi_sync_training
 
         def configured(*arguments: Any, **options: Any) -> Any:
-            diloco = build(*arguments, **options)
+            diloco = build(*arguments, **options | {"fragment_fn": fragment_llm})
             self.fragments = getattr(diloco, "_fragments", [])  # LocalSGD has none
             for fragment in self.fragments:
                 for group in fragment._outer_optimizer.param_groups:
@@ -110,7 +128,9 @@ class PacedTrainer(FaultTolerantTrainer):
 
     def train_step(self, data_iterator: Any) -> None:
         self._began = time.monotonic()
-        self.trace.step = self.step
+        self.trace.step = (
+            self.step if TITAN_03 else self.step + 1
+        )  # the engine counts a step after its update
         version = self.ft_manager.manager.current_step()
         super().train_step(data_iterator)
         self._account_for_step(version)
@@ -170,19 +190,26 @@ def upstream_config(words: Sequence[str]) -> PacedTrainer.Config:
     resolved = load_config(*take_config_file(list(words))).one_island()
     ours = trainer_config(resolved)
     islands, exchange_s = ours.semi_sync.num_islands, ours.transport.exchange_timeout_s
+    cpu.adapt_config(ours, ours.written)
     config = PacedTrainer.Config(**same_fields(Trainer.Config, ours))
-    cpu.adapt_config(config, ours.written)
     # The loader sees a single island: upstream splits batches by data-parallel rank across all islands.
     config.dataloader.num_islands, config.dataloader.island_id = 1, 0
     # Upstream's fault-tolerant trainer never passes the output layer to the (equivalent) chunked loss.
-    config.loss = CrossEntropyLoss.Config(global_vocab_size=decoder_vocab_size(config.model_spec))
-    config.optimizer = TorchFTOptimizersContainer.Config(
+    config.loss = CrossEntropyLoss.Config(global_vocab_size=ours.model_spec.model.vocab_size)
+    optimizer = TorchFTOptimizersContainer.Config(
         **same_fields(TorchFTOptimizersContainer.Config, ours.optimizer)
     )
     come_and_go = ours.checkpoint.enable
-    config.checkpoint = TorchFTCheckpointManager.Config(
-        enable=come_and_go, interval=NEVER, enable_ft_dataloader_checkpoints=False
-    )
+    saving = {"interval": NEVER, "enable_ft_dataloader_checkpoints": False}
+    if TITAN_03:
+        config.optimizer = optimizer
+        config.checkpoint = TorchFTCheckpointManager.Config(enable=come_and_go, **saving)
+    else:
+        config.optim = TorchFTOptim.Config(
+            **same_fields(TorchFTOptim.Config, ours.optim) | {"optimizer": optimizer}
+        )
+        config.checkpointer = TorchFTCheckpointManager.Config(**saving) if come_and_go else None
+        config.validator = None
     config.fault_tolerance = FaultTolerance(
         enable=True,
         replica_id=ours.island.id,
@@ -196,9 +223,7 @@ def upstream_config(words: Sequence[str]) -> PacedTrainer.Config:
         process_group="gloo",
         process_group_timeout_ms=int(1000 * exchange_s),
     )
-    config.model_spec = FaultTolerantModelSpec(
-        **same_fields(FaultTolerantModelSpec, config.model_spec), fragment_fn=fragment_llm
-    )
+    config.tokens_per_step = resolved.config.training.local_batch_size * ours.training.seq_len
     config.outer_lr, config.outer_momentum = ours.semi_sync.outer.lr, ours.semi_sync.outer.momentum
     config.island, config.pace_step_seconds = ours.island.id, ours.pace_step_seconds
     os.environ["TORCHFT_LIGHTHOUSE"] = ours.lighthouse.address

@@ -1,9 +1,12 @@
 """What the benchmark tells a trainer, and what the trainer reports."""
 
 import os
+from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
+
+import torchtitan_diloco
 
 VARIABLE = "GPU_THROUGHPUT"
 SEQ_LEN = 2048
@@ -15,6 +18,14 @@ WARM_STEPS = 2
 
 def is_stub() -> bool:
     return "CUDA_STUB_MEMORY" in os.environ
+
+
+def set_common_fields(config: Any) -> None:
+    """Set the fields of a trainer's config that have one name on all versions of TorchTitan."""
+    config.hf_assets_path = str(Path(torchtitan_diloco.__file__).parent / "assets/bpe2048")
+    config.training.steps = 10_000
+    config.metrics.log_freq = LOG_EVERY
+    config.debug.seed = 1
 
 
 class Job(Struct, kw_only=True):
@@ -31,6 +42,11 @@ class Job(Struct, kw_only=True):
     has_peer: bool = False
     settings: dict[str, Any] = {}
     fault_tolerance: dict[str, Any] = {}
+
+    @property
+    def text(self) -> str:
+        """The folder of the text that TorchTitan's own loader reads."""
+        return str(Path(self.folder).parent / "text")
 
 
 class Measured(Struct, kw_only=True):

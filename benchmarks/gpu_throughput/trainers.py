@@ -19,18 +19,19 @@ from typing import Any
 import msgspec
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
-from torchtitan.components.loss import CrossEntropyLoss
-from torchtitan.models.common.config_utils import decoder_vocab_size
-from torchtitan.models.llama3 import model_registry
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
-from torchtitan.trainer import Trainer
+from torchtitan.tools.utils import get_peak_flops
 
-import torchtitan_diloco
-from benchmarks.gpu_throughput.job import LOG_EVERY, SEQ_LEN, SYNC_EVERY, VARIABLE, Job, Measured, is_stub
+from benchmarks.gpu_throughput.job import SEQ_LEN, SYNC_EVERY, VARIABLE, Job, Measured, is_stub
 from torchtitan_diloco.config_registry import with_diloco
 from torchtitan_diloco.island import device_clock, pinned
 from torchtitan_diloco.island.step_checks import LearningCheck
 from torchtitan_diloco.titan import metrics
+from torchtitan_diloco.util.versions import TITAN_03
+
+if TITAN_03:
+    from benchmarks.gpu_throughput import titan03 as titan
+else:
+    from benchmarks.gpu_throughput import titan
 
 JOB = msgspec.json.decode(os.environ[VARIABLE], type=Job)
 FOLDER = Path(JOB.folder)
@@ -71,15 +72,15 @@ class Probe:
         self._steps: list[tuple[Any, Any]] = []
         self._numbers: list[int] = []
 
-    def forward_backward(self, run: Callable[..., torch.Tensor], trainer: Any, **batch: Any) -> torch.Tensor:
+    def forward_backward(self, run: Callable[[], Any], trainer: Any) -> Any:
         if JOB.has_peer and self._trainer is None:
             _await(FOLDER / "joined")
         self._trainer = trainer
         self._start = _now()  # the last pass before the optimizer counts, and not the guard's
         began = time.perf_counter()
-        loss = run(trainer, **batch)
+        loss = run()
         if is_stub():
-            step_s = trainer.metrics_processor.num_flops_per_token * JOB.batch * SEQ_LEN / JOB.stub_flops
+            step_s = titan.flops_per_token(trainer) * JOB.batch * SEQ_LEN / JOB.stub_flops
             time.sleep(max(0.0, began + step_s - time.perf_counter()))
         return loss
 
@@ -87,7 +88,7 @@ class Probe:
         if self._start is None or not isinstance(optimizer, torch.optim.AdamW):
             return
         self._steps.append((self._start, _now()))
-        self._numbers.append(self._trainer.step)
+        self._numbers.append(titan.step_of(self._trainer))
         self._start = None
         if len(self._steps) == 1:
             (FOLDER / "compiled").touch()
@@ -97,13 +98,13 @@ class Probe:
     def _write(self) -> None:
         torch.cuda.synchronize()
         starts, ends = zip(*self._steps, strict=True)
-        stager = getattr(self._trainer.checkpointer, "stager", None)
+        stager = getattr(getattr(self._trainer, "checkpointer", None), "stager", None)
         reserved = getattr(stager, "_reserved", None)
         measured = Measured(
             device=torch.cuda.get_device_name(),
             parameters=sum(p.numel() for part in self._trainer.model_parts for p in part.parameters()),
-            flops_per_token=self._trainer.metrics_processor.num_flops_per_token,
-            peak_flops=self._trainer.metrics_processor.gpu_peak_flops,
+            flops_per_token=titan.flops_per_token(self._trainer),
+            peak_flops=get_peak_flops(torch.cuda.get_device_name()),
             numbers=self._numbers,
             compute_s=[round(a.elapsed_time(b) / 1000, 5) for a, b in self._steps],
             gap_s=[round(a.elapsed_time(b) / 1000, 5) for a, b in zip(ends, starts[1:], strict=False)],
@@ -122,7 +123,7 @@ def _await(file: Path) -> None:
         time.sleep(0.01)
 
 
-def _idle_step(trainer: Any, **_: Any) -> torch.Tensor:
+def _idle_step(run: Callable[[], Any], trainer: Any) -> Any:
     """The peer only waits for as long as plain TorchTitan's step takes, so that it leaves the GPU to the timed island."""
     (FOLDER / "joined").touch()
     _await(FOLDER / "compiled")
@@ -130,7 +131,7 @@ def _idle_step(trainer: Any, **_: Any) -> torch.Tensor:
     time.sleep(
         0.95 * median(plain["compute_s"])
     )  # the rest is left for the peer's own work between two steps
-    return torch.ones((), device=trainer.device)
+    return titan.result_of(torch.ones((), device=trainer.device))
 
 
 @cache
@@ -148,53 +149,26 @@ def _install() -> None:
             tensor
         )
     if JOB.is_peer:
-        Trainer.forward_backward_step = _idle_step
+        titan.wrap_passes(_idle_step)
         LearningCheck.after_backward = LearningCheck.before_step = lambda *_: None
         return
-    probe, run = Probe(), Trainer.forward_backward_step
-    Trainer.forward_backward_step = lambda trainer, **batch: probe.forward_backward(run, trainer, **batch)
+    probe = Probe()
+    titan.wrap_passes(probe.forward_backward)
     register_optimizer_step_post_hook(probe.after_optimizer)
 
 
-def _shaped(config: Any, spec: Any) -> Any:
-    spec.model.layers = spec.model.layers[: JOB.layers]
-    config.model_spec = spec
-    # TorchTitan's fault-tolerant trainer cannot use the chunked loss.
-    config.loss = CrossEntropyLoss.Config(global_vocab_size=decoder_vocab_size(spec))
-    config.hf_assets_path = str(Path(torchtitan_diloco.__file__).parent / "assets/bpe2048")
-    config.dataloader.dataset_path = str(FOLDER.parent / "text")
-    config.training.local_batch_size = JOB.batch
-    config.training.seq_len = SEQ_LEN
-    config.training.steps = 10_000
-    config.training.disable_cuda_graphs = not JOB.has_graphs
-    config.lr_scheduler.warmup_steps = 200
-    config.activation_checkpoint = None
-    config.compile.enable = not is_stub()
-    config.metrics.log_freq = LOG_EVERY
-    config.profiler.enable_profiling = False
-    config.checkpoint.interval = 500
-    config.debug.seed = 1
-    return config
-
-
 def model() -> Any:
-    return _shaped(llama3_debugmodel(), model_registry(JOB.flavor))
+    return titan.config_of(JOB)
 
 
 def plain() -> Any:
     _install()
-    config = model()
-    config.dataloader.num_workers = 1  # or the training thread would tokenize
-    return config
+    return titan.reading_ahead(model())
 
 
 def torchft() -> Any:
-    from torchtitan.experiments.torchft.llama3 import model_registry as registry
-    from torchtitan.experiments.torchft.llama3.config_registry import llama3_torchft_debugmodel
-
     _install()
-    config = _shaped(llama3_torchft_debugmodel(), registry(JOB.flavor))
-    config.dataloader.num_workers = 1
+    config = titan.reading_ahead(titan.config_of(JOB, is_fault_tolerant=True))
     options = config.fault_tolerance
     options.group_size = 1
     options.sync_steps = SYNC_EVERY

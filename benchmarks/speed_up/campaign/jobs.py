@@ -16,6 +16,7 @@ from benchmarks.speed_up import programs
 from benchmarks.speed_up.campaign.arms import HEARTBEAT_TIMEOUT_S, HOUR_S, SAVE_EVERY
 from torchtitan_diloco.exchange import transport
 from torchtitan_diloco.util.files import write_whole
+from torchtitan_diloco.util.versions import TITAN_03
 
 REQUEST = "snapshot-wanted"
 """A file with the current hour. The first island to end a step deletes it, and saves the model for the plot."""
@@ -72,8 +73,9 @@ def stock_job(words: list[str], probe: JobProbe) -> None:
     os.environ["TORCHFT_TIMEOUT_SEC"] = str(round(4 * HEARTBEAT_TIMEOUT_S))
     programs.before(island.PacedTrainer, "_rest", before_rest)
     config = island.upstream_config(words)
-    config.checkpoint.interval = SAVE_EVERY
-    config.checkpoint.keep_latest_k = 2
-    config.checkpoint.last_save_model_only = False
-    config.checkpoint.exclude_from_loading = ["dataloader"]  # the checkpoint may be another site's
+    checkpoints = config.checkpoint if TITAN_03 else config.checkpointer
+    checkpoints.interval = SAVE_EVERY
+    checkpoints.keep_latest_k = 2
+    checkpoints.last_save_model_only = False
+    checkpoints.exclude_from_loading = ["dataloader"]  # the checkpoint may be another site's
     island.train(config)

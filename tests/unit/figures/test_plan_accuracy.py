@@ -12,6 +12,7 @@ from benchmarks.goodput_fit import PAPER
 from benchmarks.plan_accuracy import cases, scenario
 from harness.releases import REPO
 from torchtitan_diloco.cli import plan
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.plan.timing import predict
 
 
@@ -38,7 +39,10 @@ def test_so_are_those_for_six_blocking_islands_that_each_have_one_uplink(rate_mb
 def test_gpu_memory_agrees_with_the_memory_tracker():
     command = [sys.executable, "-m", "benchmarks.gpu_memory", "--cases", "14b", "8b-full"]
     lines = subprocess.check_output(command, cwd=REPO, text=True).splitlines()
-    assert [float(line.split()[-1]) for line in lines[-2:]] == pytest.approx([1, 1], abs=0.05)
+    # The estimate must hold at a site with TorchTitan 0.3. Later versions need less for a step of the 14B recipe.
+    most = 1.05 if TITAN_03 else 1.35
+    ratios = [float(line.split()[-1]) for line in lines[-2:]]
+    assert min(ratios) >= 0.95 and max(ratios) <= most
 
 
 def test_the_defaults_reproduce_the_papers_table(capsys):
