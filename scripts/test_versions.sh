@@ -33,8 +33,8 @@ run_tests() {
 
 export DILOCO_PYTHON_03=$PWD/.venv-versions/titan0.3/bin/python
 adapter=(
-    tests/unit/{titan,compat,workflows/export,test_titan_entry.py,observe/test_structured_logs.py}
-    tests/integration/test_{smoke_hub,smoke_gloo,sync_ranks,gossip_runs,torchtitan_entry,wheel,z_loss,hf_islands}.py
+    tests/unit/{titan,compat,workflows/export,test_titan_entry.py,test_config_registry.py,observe/test_structured_logs.py}
+    tests/integration/test_{smoke_hub,smoke_gloo,sync_ranks,gossip_runs,torchtitan_entry,wheel,z_loss,hf_islands,readme_plugin}.py
     tests/integration/accelerator/test_cuda_graphs.py
 )
 
