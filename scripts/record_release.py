@@ -186,10 +186,8 @@ def store_starting_files() -> None:
 
 
 def archive(release: Path, target: Path, patterns: tuple[str, ...]) -> None:
-    """Pack the stored files, without logs and locks. Fail if one names this machine."""
-    local = "|".join(
-        re.escape(str(word)) for word in (socket.gethostname(), Path.cwd(), ROOT, release, sys.prefix)
-    )
+    """Pack the stored files, without logs and locks. Fail if one names this machine, or a path of its own."""
+    local = "|".join(re.escape(str(word)) for word in (socket.gethostname(), ROOT, release, sys.prefix))
     with zipfile.ZipFile(target, "w") as packed:
         for file in sorted(file for pattern in patterns for file in Path().glob(pattern) if file.is_file()):
             if re.search(r"\.(log|lock)$|/(logs|stacks)/|/lease\b", str(file)):

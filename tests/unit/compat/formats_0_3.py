@@ -155,8 +155,14 @@ def hub_report() -> dict[str, Any]:
 
 def sweep_outcomes() -> dict[str, Any]:
     """A sweep finds a run by the digest of its settings, so this pins that too."""
-    trials = sweep.plan(*sweep.parse(SWEEP.split())).trials
-    return {trial.folder.name: msgspec.to_builtins(trial.outcome()) for trial in trials}
+    outcomes = {}
+    for trial in sweep.plan(*sweep.parse(SWEEP.split())).trials:
+        # From 1.1.0 on, a name's suffix is the digest of the code, which differs in every checkout.
+        (stored,) = trial.folder.parent.glob(f"{trial.folder.stem}*")
+        if stored.suffix:
+            stored.rename(trial.folder)
+        outcomes[stored.name] = msgspec.to_builtins(trial.outcome())
+    return outcomes
 
 
 READERS = {

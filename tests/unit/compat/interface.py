@@ -35,6 +35,7 @@ RELEASES = (
     "cf978b87",
     "b2b770fb",
     "fa2fd69c",
+    "ab081427",
 )
 """The commits of releases 0.1.0, 0.2.0 and so on. Each has a folder in ``RELEASED``."""
 REQUIRED = "<required>"

@@ -15,8 +15,8 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.store.folder import IslandPaths
 
-RUNS = [(release, name) for release in ("b2b770fb",) for name in recorded(release, "clusters")]
-IN_CI = [("b2b770fb", "hub-1"), ("b2b770fb", "lighthouse-2")]
+RUNS = [(release, name) for release in ("b2b770fb", "ab081427") for name in recorded(release, "clusters")]
+IN_CI = [("ab081427", "hub-2")]
 
 
 @pytest.fixture

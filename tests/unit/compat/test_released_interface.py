@@ -6,7 +6,6 @@ change the files in released/.
 
 import importlib
 import inspect
-import re
 from collections.abc import Iterator
 from itertools import takewhile
 from typing import Any
@@ -31,29 +30,6 @@ from torchtitan_diloco.util.versions import TITAN_03
 
 RELEASE = RELEASES[-1]
 API = recorded(RELEASE, "api")
-REMOVED_COMMANDS = {"syncer"}
-REMOVED_FLAGS = {
-    "data": {"--to"},
-    "export": {"--to"},
-    "rollback": {"--to"},
-    "slurm": {"--run"},
-    "lighthouse": {"--join-timeout-ms", "--quorum-tick-ms", "--heartbeat-timeout-ms"},
-}
-"""The changelog gives the upgrade step for each."""
-ALWAYS_REQUIRED = {
-    ("data", "push", "--output"),
-    ("export", "", "--output"),
-    *(("slurm", subcommand, "0") for subcommand in ("status", "drain", "cancel")),
-}
-"""The record shows these as optional only because a removed flag could stand in for them."""
-CHANGED_DEFAULTS = {
-    ("data", "prepare", "--bos"),
-    ("data", "prepare", "--format"),
-    ("run", "", "--drain-limit"),
-    ("init", "", "--text"),
-    ("init", "", "--text-key"),
-}
-"""Changed on purpose in 1.0. The changelog names each."""
 UNDOCUMENTED = {
     "anew",
     "early_download",
@@ -70,15 +46,13 @@ UNDOCUMENTED = {
 """Members and arguments of supported classes that the docs never showed, and that may go or move."""
 
 
-@pytest.mark.parametrize("command", sorted(recorded(RELEASE, "commands").keys() - REMOVED_COMMANDS))
+@pytest.mark.parametrize("command", sorted(recorded(RELEASE, "commands")))
 def test_flags_and_their_defaults_remain(command: str) -> None:
     current = flags(command)
     for subcommand, old in recorded(RELEASE, "commands")[command].items():
         new = current[subcommand]
-        assert old.keys() - REMOVED_FLAGS.get(command, set()) <= new.keys()
+        assert old.keys() <= new.keys()
         for flag, default in new.items():
-            if (command, subcommand, flag) in CHANGED_DEFAULTS | ALWAYS_REQUIRED:
-                continue
             assert old[flag] in (default, REQUIRED) if flag in old else default != REQUIRED, flag
 
 
@@ -87,8 +61,7 @@ def test_toml_keys_keep_their_accepted_values(name: str, table: type) -> None:
     """A default may change, because a run stores those that it began with."""
     current = settings(table)
     for key, (default, accepted) in recorded(RELEASE, name).items():
-        # The schema of 0.9.0 has [hub] under its other name.
-        new_default, new_accepted = current[re.sub(r"^syncer\.", "hub.", key)]
+        new_default, new_accepted = current[key]
         assert new_default != REQUIRED or default == REQUIRED, key
         assert set(accepted) <= set(new_accepted), key
 

@@ -148,8 +148,10 @@ def test_a_checkpoint_or_a_hub_alone_gives_the_defaults_of_the_run(
 ) -> None:
     shutil.rmtree(scenario.RUN / purged)
     config = load_config("tiny.toml").config
-    assert config.data.mixing == "by_lease"
-    if not is_before_1_0(request.node.callspec.params["values"]):
+    release = request.node.callspec.params["values"]
+    is_before_1_1 = RELEASES.index(release) < RELEASES.index("ab081427")
+    assert config.data.mixing == ("by_lease" if is_before_1_1 else "by_step")
+    if not is_before_1_0(release):
         return  # its other defaults are still today's
     assert (config.semi_sync.outer.momentum, config.semi_sync.apply) == (0.9, "overwrite")
     assert (config.data.held_out, config.data.sources[0].bos, config.checkpoint.keep_latest_k) == (
