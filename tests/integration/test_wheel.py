@@ -16,7 +16,7 @@ STEPS = 20
 @pytest.mark.real_processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("origin", ["wheel", "git"])
-def test_init_then_run_trains_two_islands_from_an_installed_package(origin: str, tmp_path: Path) -> None:
+def test_an_installed_package_trains_two_islands_and_exports(origin: str, tmp_path: Path) -> None:
     site, work = install(tmp_path, origin), tmp_path / "work"
     work.mkdir()
     environment = {**offline(), "PYTHONPATH": str(site)}
@@ -43,3 +43,5 @@ def test_init_then_run_trains_two_islands_from_an_installed_package(origin: str,
         assert (run.state(island)["state"], run.state(island)["step"]) == ("done", STEPS)
         assert run.events(island, "round")[-1]["participants"] == [0, 1]
     assert run.digests(0) and run.digests(0) == run.digests(1)
+    call(program, "export", run.path, "-o", "model")
+    assert list(work.glob("model/*.safetensors"))

@@ -279,6 +279,13 @@ def test_our_own_entry_point_reads_the_variable_too(enter, monkeypatch, capsys):
     assert [config.island.id for config in built] == [1]
 
 
+@pytest.mark.slow
+def test_a_shipped_recipe_is_a_config_function(enter, monkeypatch):
+    monkeypatch.setenv("DILOCO_ISLAND", "1")
+    config = enter("quickstart", "--module", "torchtitan_diloco.config_registry")
+    assert Path(config.dump_folder) == Path("outputs/quickstart/island-1")
+
+
 def test_torchtitans_output_folder_is_the_one_that_the_island_holds(enter):
     assert (
         enter("small_diloco", "--dump_folder" if TITAN_03 else "--output-dir", "there").dump_folder == "there"

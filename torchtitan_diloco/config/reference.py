@@ -164,7 +164,7 @@ A trainer that is started by hand needs `--island.id N`.
 """
 
 _RETIRED = """\
-## Keys that TorchTitan 0.3 cannot honour
+## Keys that TorchTitan has removed
 
 These keys of TorchTitan 0.2 are errors, whose messages give the remedy. A key is accepted if it has a value from this
 table or [one with an equivalent](upgrading.md#mapping-from-torchtitans-torchft-experiment). It is also accepted if
@@ -331,7 +331,7 @@ def _grouped(texts: Mapping[str, str], title: str) -> str:
 
 def _bases() -> str:
     return (
-        "## `job.base`\n\nThese functions of `torchtitan.models.MODEL.config_registry` are known. This package supplies "
+        "## `job.base`\n\nThese recipes of TorchTitan are known, on every version of it. This package supplies "
         "the checkpointer, the metrics, the dump folder and, with `[[data.sources]]`, the loader. The function decides "
         "the rest. `validate` answers from a stored table, without importing TorchTitan.\n\n"
         + ", ".join(f"`{name}`" for name in bases())

@@ -65,10 +65,7 @@ TITAN_03 = _series(installed("torchtitan")) == (0, 3)
 """Whether TorchTitan 0.3 is installed. Code that neither this flag nor ``TITAN_04`` selects is for 0.5."""
 TITAN_04 = _series(installed("torchtitan")) == (0, 4)
 SERIES = "0.3" if TITAN_03 else "0.4" if TITAN_04 else "0.5"
-INSTALL_TRANSFORMERS = 'pip install ".[transformers]"' + (
-    f' "torchtitan=={SERIES}.*"' if TITAN_03 or TITAN_04 else ""
-)
-"""Without the pin, pip may replace an earlier TorchTitan in order to install the newest transformers."""
+INSTALL_TRANSFORMERS = 'pip install ".[transformers]"'
 
 
 def pair_problem(torchtitan: str, torch: str, python: str = PYTHON) -> str:
