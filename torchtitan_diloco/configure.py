@@ -4,7 +4,7 @@ import logging
 import os
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import fields
+from dataclasses import asdict, fields
 from typing import Any
 
 from torchtitan_diloco.config.hf_config import chosen_rope
@@ -15,17 +15,18 @@ from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.stages import written_plan
 from torchtitan_diloco.config.state_size import checkpoint_size
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint, resumed_record
 from torchtitan_diloco.config.validation.titan import graphs_off_note, require_supported
 from torchtitan_diloco.data.reading.checks import document_warnings
-from torchtitan_diloco.data.reading.source_weights import plan_of
+from torchtitan_diloco.data.reading.file_mixture import origin_progress
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.outer.samples import assignment
 from torchtitan_diloco.outer.spec import TITAN_SERIES
 from torchtitan_diloco.store.migrations.settings import RECORDED_DEFAULTS
-from torchtitan_diloco.store.model_record import BOS, CORPORA, LONGEST_SEQUENCE
+from torchtitan_diloco.store.model_record import BOS, CORPORA, LONGEST_SEQUENCE, ORIGIN_PROGRESS
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.generate_catalog import without_hardware
 from torchtitan_diloco.titan.model.spec import island_base, run_model
@@ -85,6 +86,8 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
             temperature=config.data.temperature,
             max_epochs=config.data.max_epochs,
             budget=config.training.tokens or 0,
+            stages=written_plan(config),
+            origin=origin_progress(config),
             held_out=config.data.held_out,
             held_out_from=placement,
             origin_positions=config.data.origin_positions or {},
@@ -109,7 +112,7 @@ def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
         weights_at=resolved.weights_at,
         token_budget=config.training.tokens,
         cooldown_start=(config.training.tokens or 0) - cooldown if cooldown else 0,
-        stage_plan=plan_of(config),
+        stage_plan=written_plan(config),
         freeze=config.model.freeze,
         shared_data=config.data.shared,
         loader_ranks=config.data.loader_ranks,
@@ -193,6 +196,8 @@ def _recorded(config: RunConfig, defaults: RunDefaults, corpora: dict[str, Any])
         LONGEST_SEQUENCE: longest_sequence(config),
         RECORDED_DEFAULTS: defaults.values,
     }
+    if (origin := origin_progress(config)).read:
+        settings[ORIGIN_PROGRESS] = asdict(origin)
     record = resumed_record(config) if is_user_base(config.job.base) else None
     if first := record and record.settings.get(assignment.RECORDED_FIRST_SEQUENCE):
         settings[assignment.RECORDED_FIRST_SEQUENCE] = first

@@ -369,9 +369,11 @@ class IslandProcess:
             if not (_is_slurm_job() or _has_checkpoint(resolved, folder)):
                 require_callbacks(names)
             self._callbacks = Callbacks(names, folder)
-        # A Slurm job has passed this check at its submission, and may be that of a purged site of a begun run.
-        if resolved.missing_weights and not _is_slurm_job():
-            findings.require_no_errors(findings.check(with_defaults_of_hub(resolved), findings.WEIGHTS))
+        # A Slurm job has passed these checks at its submission, and may be that of a purged site of a begun run.
+        if findings.may_have_slips(resolved) and not _is_slurm_job():
+            findings.require_no_errors(
+                findings.check(with_defaults_of_hub(resolved), findings.UNCHECKED_ISLAND)
+            )
         require_allocated_gpus()
         if resolved.config.uses_account_token:
             fall_back_to(resolved.config.job.dump_folder)

@@ -22,6 +22,7 @@ def values(kind: Kind) -> st.SearchStrategy[Any]:
         "int": st.integers(1, 9) | st.integers(-(1 << 63), (1 << 63) - 1),
         "float": st.floats(0, 0.9) | st.floats(allow_nan=False, allow_infinity=False),
         "str": TEXT,
+        "weight": st.floats(0, 9) | st.sampled_from(["tokens", "30%"]),
         "numbers": st.dictionaries(st.sampled_from(["web", "code"]), st.floats(0, 9)),
     }
     if kind.base == "choice":
@@ -84,6 +85,8 @@ def changed(key: str) -> Any:
     if kind.base == "choice":
         same = (default, "auto") if key in AUTO_KEYS else (default,)
         return next((c for c in kind.choices if c not in same), kind.choices[0])
+    if kind.base == "numbers":
+        return {"p": 2.0}
     if kind.base == "bool":
         return not default
     if key in SHIPPED:

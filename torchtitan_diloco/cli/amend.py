@@ -1,5 +1,6 @@
 """`torchtitan-diloco amend`: change settings of a live run on all islands."""
 
+import json
 import os
 import time
 from collections.abc import Sequence
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
+import tomli
 import tyro
 
 from torchtitan_diloco.cli.arguments import Parser, shown
@@ -20,12 +22,13 @@ from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expa
 from torchtitan_diloco.config.parsing.overrides import parse_overrides
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
+from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.run_defaults import DefaultsSource
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.stages import written_plan, wrong_shares
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.config.validation.ranges import RANGES, broken_range
-from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.net.hub_commands import (
     AMEND_CHOICES,
@@ -50,7 +53,8 @@ from torchtitan_diloco.outer.history.amendments import (
     WEIGHTS,
 )
 from torchtitan_diloco.outer.history.in_effect import Request, describe_request, new_request_id
-from torchtitan_diloco.outer.history.stages import PlannedStage, require_kept
+from torchtitan_diloco.outer.history.stages import Plan, Stage, plan_from_json, plan_to_json, require_kept
+from torchtitan_diloco.outer.history.weights import as_numbers, is_weight, parse_weight
 from torchtitan_diloco.store.amendment_requests import ask, take_back
 from torchtitan_diloco.store.folder import IslandPaths, RunPaths
 
@@ -73,14 +77,14 @@ class AmendOptions(SourceOptions):
     wait: bool = True
     """Wait until the islands have agreed. With --no-wait, the command returns as soon as it has made the request."""
     weights: Annotated[str | None, shown("W,W...", "unchanged")] = None
-    """New weights of the [[data.sources]], in order, such as 3,1. A weight of 0 disables a source. They hold until
-    the next stage."""
+    """New weights of the [[data.sources]], in order, such as 3,1 or 25%,1. A weight of 0 disables a source. They hold
+    until the next stage."""
     lr_scale: Annotated[float | None, shown("FACTOR", "unchanged")] = None
     """Multiply the configured inner learning rate by this factor. It replaces an earlier factor, so 1 undoes it."""
     stages: bool = False
     """Send the [[stages]] of the TOML file that RUN names. Those that have begun must be unchanged."""
     stages_from: Annotated[Path | None, shown("FILE", "RUN")] = None
-    """Like --stages, from this file, if RUN is a URL or a folder."""
+    """Like --stages, from this file. It may have only [[stages]] if RUN is the run's TOML file, or a folder that has it."""
     list: bool = False
     """Show the amendments that the hub has received, and whether the run has adopted them."""
 
@@ -94,6 +98,7 @@ def main(argv: Sequence[str]) -> int:
     selects_run = any(word.startswith("--job.") for word in overrides)
     if options.stages and not options.stages_from:
         options.stages_from = _own_file(options.run)
+    named = Path(options.run)
     source = options.run = ("" if selects_run else options.hub_of(options.run)) or options.run
     options.reject_unused([source])
     if options.list and (
@@ -104,7 +109,8 @@ def main(argv: Sequence[str]) -> int:
         raise UserError(
             "--list takes the hub's URL and no changes; with a Lighthouse, `status FILE` on its host lists the amendments"
         )
-    return (amend_at_hub if is_url(source) else amend_at_site)(options, overrides)
+    stages = read_stages(options.stages_from, named, overrides)
+    return (amend_at_hub if is_url(source) else amend_at_site)(options, overrides, stages)
 
 
 def _own_file(run: str) -> Path:
@@ -115,19 +121,42 @@ def _own_file(run: str) -> Path:
     return Path(run)
 
 
-def read_stages(file: Path | None, overrides: Sequence[str]) -> Request | None:
+def _lone_stages(file: Path) -> Any:
+    """Return the [[stages]] of a file that has nothing else, or else None."""
+    with suppress(OSError, ValueError, RecursionError):  # loading the file reports that
+        tables = tomli.loads(file.read_text(encoding="utf-8-sig"))
+        return tables[STAGES] if tables.keys() == {STAGES} else None
+    return None
+
+
+def _with_stages(file: Path, run: Path, overrides: Sequence[str]) -> Resolved:
+    """Load a file with stages. If it has only those, the file of the ``run`` gives the other settings. Raises UserError."""
+    if not (lone := _lone_stages(file)):
+        return load_config(file, overrides, needs_plugins=False)
+    run_file = RunPaths(run).config if run.is_dir() else run
+    if not run_file.is_file():
+        raise UserError(
+            f"--stages-from: {file} has only [[{STAGES}]], and {run} has no TOML file with the sources that they name; give "
+            "the run's TOML file as RUN, or add the stages to a copy of it"
+        )
+    return load_config(
+        run_file, [*overrides, f"--{STAGES}", json.dumps(lone, default=str)], needs_plugins=False
+    )
+
+
+def read_stages(file: Path | None, run: Path, overrides: Sequence[str]) -> Request | None:
     """Return the request for the checked stages of a file, or None without a file. Raises UserError."""
     if file is None:
         return None
     from torchtitan_diloco.workflows.check.stored_run import staged_sources  # slow: imports Arrow
 
-    resolved = load_config(file, overrides, needs_plugins=False)
+    resolved = _with_stages(file, run, overrides)
     if not resolved.config.stages and STAGES not in resolved.written:
         raise UserError(
             f"{file} has no [[{STAGES}]]; name the file that has them. To remove all stages that have not begun, write "
             f"`{STAGES} = []` at the top of the file"
         )
-    request: dict[str, Any] = {STAGES: plan_of(resolved.config)}
+    request: dict[str, Any] = {STAGES: plan_to_json(written_plan(resolved.config))}
     # The name of a source depends on data.held_out, whose default is the run's.
     if resolved.defaults.source is DefaultsSource.RUN and (added := staged_sources(resolved.config)):
         request[SOURCES] = added
@@ -140,12 +169,11 @@ def _announce(changes: Request) -> None:
         print("if the run has stages, these weights hold until the next one", flush=True)
 
 
-def amend_at_hub(options: AmendOptions, overrides: Sequence[str]) -> int:
+def amend_at_hub(options: AmendOptions, overrides: Sequence[str], stages: Request | None) -> int:
     hub = RemoteAmendments(options.run, options.token(), str(options.ca_file or ""))
     if options.list:
         print("\n".join(map(describe_entry, hub.listing().entries)) or "the run has no amendments")
         return 0
-    stages = read_stages(options.stages_from, overrides)
     entry = hub.request(read_for_hub(overrides, options.weights, options.lr_scale, stages))
     _announce(entry.changes)
     return await_adoption(hub, entry.id) if options.wait else 0
@@ -176,8 +204,7 @@ def await_adoption(hub: RemoteAmendments, name: str) -> int:
         time.sleep(LOOK_S)
 
 
-def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
-    stages = read_stages(options.stages_from, overrides)
+def amend_at_site(options: AmendOptions, overrides: Sequence[str], stages: Request | None) -> int:
     folder, changes = read(Path(options.run), overrides, options.weights, options.lr_scale, stages)
     islands = [path for path in RunPaths(folder).island_folders().values() if read_state(path) is not None]
     if not islands and remote_gloo_run(options.run):
@@ -194,7 +221,7 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
     if is_done and not outlasts_the_end(changes):
         raise UserError(f"{folder}: {run_is_done(changes)}")
     if STAGES in changes:
-        _require_begun_stages(folder, changes[STAGES])
+        _require_begun_stages(folder, plan_from_json(changes[STAGES]))
     tails = [EventTail(IslandPaths(island).events, last=0) for island in islands]
     name = new_request_id()
     try:
@@ -209,14 +236,12 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
     return await_agreement(name, islands, tails) if options.wait else 0
 
 
-def _require_begun_stages(folder: Path, plan: list[PlannedStage]) -> None:
+def _require_begun_stages(folder: Path, plan: Plan) -> None:
     """Refuse now what an island would refuse only when its job starts. Raises UserError."""
     for summary in read_folders(folder).summaries().values():
         for stage in summary.begun_stages:
             try:
-                require_kept(
-                    msgspec.convert(msgspec.to_builtins(stage), PlannedStage), stage.number - 2, plan
-                )
+                require_kept(Stage.from_json(msgspec.to_builtins(stage)), stage.number - 2, plan)
             except ValueError as error:
                 raise UserError(str(error)) from None
 
@@ -331,17 +356,19 @@ def require_amendable(config: RunConfig, changes: dict[str, Any], can: str) -> N
 
 
 def read_weights(text: str, sources: int) -> list[float]:
-    """Raises UserError unless there is a number for each source."""
+    """Return the weights as numbers. Raises UserError unless there is a number or a share for each source."""
     try:
-        weights = [float(word) for word in text.split(",")]
+        weights = [parse_weight(word) for word in text.split(",")]
     except ValueError:
         weights = []
-    if len(weights) != sources or not all(0 <= weight < 1e9 for weight in weights) or not any(weights):
+    if len(weights) != sources or not all(map(is_weight, weights)) or not any(weights):
         raise UserError(
             f"--weights {text}: give a number for each of the {sources} [[data.sources]], in their order, such as "
             f"{','.join(['1'] * max(1, sources))}"
         )
-    return weights
+    if message := next(wrong_shares({f"source {i}": each for i, each in enumerate(weights, 1)}), None):
+        raise UserError(f"--weights {text}: {message}")
+    return list(as_numbers(dict(enumerate(weights))).values())
 
 
 def await_agreement(name: str, islands: Sequence[Path], tails: Sequence[EventTail]) -> int:

@@ -26,6 +26,7 @@ from torchtitan_diloco.workflows.plan.branches import as_branch
 from torchtitan_diloco.workflows.plan.display import show_goodput, show_plan
 from torchtitan_diloco.workflows.plan.estimate import estimate
 from torchtitan_diloco.workflows.plan.links import parse_link, parse_rate
+from torchtitan_diloco.workflows.plan.mixture_warnings import mixture_warnings
 from torchtitan_diloco.workflows.plan.recommend import recommend
 from torchtitan_diloco.workflows.plan.resources import has_hub
 from torchtitan_diloco.workflows.plan.scenario import (
@@ -164,7 +165,9 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     plan.sources.extend(source_uses(config, {island.id: island.tokens for island in plan.islands}))
     stored = storage(scenario, plan)
     plan.warnings.extend(quota_warnings(scenario, plan, stored, resolved.written_paths))
-    plan.warnings.extend([*warnings, *epoch_warnings(plan.sources, scenario.config)])
+    plan.warnings.extend(
+        [*warnings, *epoch_warnings(plan.sources), *mixture_warnings(resolved.config, config)]
+    )
     proposals = propose_shares(scenario, plan, options.queued)
     if options.queued and not proposals:
         raise UserError(

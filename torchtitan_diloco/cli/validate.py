@@ -172,8 +172,9 @@ def remarks(resolved: Resolved, found: Sequence[Finding], *, brief: bool = False
     if shares:
         yield Text("  Estimated shares while all islands train; `plan --step-s` takes measured step times:")
     yield from (Text(f"    {line}") for line in share_lines(shares))
+    adopted = findings.adopted_mixture(config)
     config = as_branch(_in_effect(config))
-    uses = source_uses(config, estimated_island_tokens(config, resolved.path))
+    uses = source_uses(config, estimated_island_tokens(config, resolved.path), adopted)
     if brief and len(uses) == 1 and uses[0].epochs is None:  # its share is all that is known
         uses = []
     if uses:

@@ -23,7 +23,14 @@ from torchtitan_diloco.config.validation.budget import COOLDOWN
 from torchtitan_diloco.errors import Absent, Finding, UserError
 from torchtitan_diloco.outer.history.amendments import BATCH_SCALE, LR_SCALE, SYNC_EVERY, WEIGHTS
 from torchtitan_diloco.outer.history.in_effect import NOT_CONFIGURED
-from torchtitan_diloco.outer.history.stages import Plan, describe_stage, stage_request
+from torchtitan_diloco.outer.history.stages import (
+    Plan,
+    by_run_name,
+    describe_stage,
+    stage_request,
+    weights_after,
+)
+from torchtitan_diloco.outer.history.weights import as_numbers, is_share
 from torchtitan_diloco.store.branch_point import SETTING, BranchPoint, former_names
 
 SWITCH = "checkpoint.initial_load_amendments"
@@ -131,9 +138,14 @@ def _apply_stages(found: Inheritance, stages: Plan, own: BranchSettings) -> None
     )
     run_names = dict(zip(names, own.sources, strict=True))
     configured = {**NOT_CONFIGURED, SYNC_EVERY: own.semi_sync.sync_every}
+    in_file = {
+        name: source["setting"] if is_share(source.get("setting")) else source["weight"]
+        for name, source in zip(names, own.sources.values(), strict=True)
+    }
     for stage in stages:
+        weights = as_numbers(weights_after(in_file, own.stages[: own.stages.index(stage) + 1]))
         found.in_file.append(f"the settings of the stage {describe_stage(stage)}")
-        for key, value in stage_request(stage, run_names).items():
+        for key, value in stage_request(stage, by_run_name(weights, run_names)).items():
             found.changes[key] = [configured[key], value]
 
 
@@ -235,9 +247,10 @@ def _inherit_weights(
     if any(weights.values()):
         factor = sum(configured.values()) / sum(weights.values())
         scaled = {name: weight * factor for name, weight in weights.items()}
-        if all(math.isclose(scaled[name], configured[name], rel_tol=1e-5) for name in former):
-            return
         weights = scaled if len(own.sources) > len(former) else weights
+        compared = weights if own.stages else scaled  # the numbers of a later stage are relative to these
+        if all(math.isclose(compared[name], configured[name], rel_tol=1e-5) for name in former):
+            return
     elif not any(configured.values()):
         return
     listed = ", ".join(f"{weights[name]:g} for {own.sources[name]['path']}" for name in former)

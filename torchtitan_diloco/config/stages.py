@@ -3,16 +3,25 @@
 import difflib
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from torchtitan_diloco.config.schema.diloco import DataSource, StageTable
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS, DataSource, StageTable
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.validation.errors import Broken
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.history.amendments import STAGE_SETTINGS, SYNC_EVERY
 from torchtitan_diloco.outer.history.in_effect import require_exchange
-from torchtitan_diloco.outer.history.stages import NAMED_SOURCES, Plan, PlannedStage
+from torchtitan_diloco.outer.history.stages import Plan, Stage
+from torchtitan_diloco.outer.history.weights import (
+    NAMED_SOURCES,
+    ROUNDING,
+    Weight,
+    is_share,
+    total_share,
+    weighed,
+)
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
 _FILE_ENDING = re.compile(r"(/\*+)*(\.(bin|idx|ds|npy))?$")
@@ -21,37 +30,35 @@ _GENERATED_ENDING = re.compile(r"(\.auto-[0-9a-f]{8}|\.with-bos|\.cut)+/*$")
 
 
 def written_plan(config: RunConfig) -> Plan:
-    """Return the stages as far as the file alone decides them. ``source_weights.plan_of`` adds all their weights.
+    """Return the stages of a file.
 
-    A stage that lists every source with weight replaces the mixture. Its sources of weight 0 are left out, so that
-    adding one changes no stage.
+    A stage that lists a number for every source with weight replaces the mixture. Its sources of weight 0 are left out,
+    so that adding one changes no stage.
     """
     plan = []
-    for table, kept in _with_kept_sources(config):
+    for table, weights in _with_weights(config):
         listed = _weights_by_name(table)
-        weights = {name: weight for name, weight in listed.items() if weight}
-        stage = PlannedStage(at_tokens=table.at_tokens, weights=weights)
-        if kept or config.data.max_epochs:
-            stage["listed"] = listed
-        if table.lr_scale is not None:
-            stage["lr_scale"] = table.lr_scale
-        if table.sync_every is not None:
-            stage["sync_every"] = table.sync_every
-        if table.batch_scale is not None:
-            stage["batch_scale"] = table.batch_scale
+        is_complete = weighed(weights).keys() <= listed.keys() and not any(map(is_share, listed.values()))
+        keeps_others = not is_complete or bool(config.data.max_epochs)
+        stage = Stage(
+            at_tokens=table.at_tokens,
+            weights=listed if keeps_others else weighed(listed),
+            keeps_others=keeps_others,
+            lr_scale=table.lr_scale,
+            sync_every=table.sync_every,
+            batch_scale=table.batch_scale,
+        )
         plan.append(stage)
     return plan
 
 
-def _with_kept_sources(config: RunConfig) -> Iterator[tuple[StageTable, set[str]]]:
-    """Yield each stage with the names of the sources that have weight before it, and that it does not list."""
+def _with_weights(config: RunConfig) -> Iterator[tuple[StageTable, dict[str, Weight]]]:
+    """Yield each stage with the written weights of all sources during it, among which may be "tokens"."""
     sources = config.data.sources
-    weighed = {name for name, source in zip(stage_names(sources), sources, strict=True) if source.weight}
+    weights = {name: source.weight for name, source in zip(stage_names(sources), sources, strict=True)}
     for table in config.stages:
-        listed = _weights_by_name(table)
-        kept = weighed - listed.keys()
-        yield table, kept
-        weighed = kept | {name for name, weight in listed.items() if weight}
+        weights = weights | _weights_by_name(table)
+        yield table, weights
 
 
 def tables_of(plan: Plan, config: RunConfig) -> list[StageTable]:
@@ -59,13 +66,13 @@ def tables_of(plan: Plan, config: RunConfig) -> list[StageTable]:
     names = stage_names(config.data.sources)
     tables = []
     for stage in plan:
-        given = stage.get("listed", dict.fromkeys(names, 0.0) | stage["weights"])
+        given = stage.weights if stage.keeps_others else stage.applied_to(dict.fromkeys(names, 0.0))
         table = StageTable(
-            at_tokens=Count(stage["at_tokens"]),
+            at_tokens=Count(stage.at_tokens),
             weights={name: given[name] for name in names if name in given},
-            lr_scale=stage.get("lr_scale"),
-            sync_every=stage.get("sync_every"),
-            batch_scale=stage.get("batch_scale"),
+            lr_scale=stage.lr_scale,
+            sync_every=stage.sync_every,
+            batch_scale=stage.batch_scale,
         )
         tables.append(table)
     return tables
@@ -96,13 +103,14 @@ def names_of_paths(paths: Sequence[str]) -> list[str]:
     return [f"{index}-{Path(path).name}" for index, path in enumerate(paths)]
 
 
-def _weights_by_name(table: StageTable) -> dict[str, float]:
+def _weights_by_name(table: StageTable) -> dict[str, Weight]:
     return {_GENERATED_ENDING.sub("", name): weight for name, weight in (table.weights or {}).items()}
 
 
 def broken_stages(config: RunConfig) -> Iterator[Broken]:
-    """Yield (keys, message) for each violated rule of the stages, the sources' names and the caps."""
+    """Yield (keys, message) for each violated rule of the stages, the sources' names and shares, and the caps."""
     yield from _broken_names(config.data.sources)
+    yield from _broken_shares(config.data.sources)
     yield from _broken_caps(config)
     if not config.stages:
         return
@@ -124,7 +132,7 @@ def broken_stages(config: RunConfig) -> Iterator[Broken]:
         yield ("stages", "data.sources"), "need [[data.sources]]; add a source or remove them"
         return
     earlier = 0
-    for i, (table, kept) in enumerate(_with_kept_sources(config)):
+    for i, (table, weights) in enumerate(_with_weights(config)):
         threshold = f"stages[{i}].at_tokens"
         if table.at_tokens <= earlier:
             yield (
@@ -142,7 +150,7 @@ def broken_stages(config: RunConfig) -> Iterator[Broken]:
                 (threshold, *(f"stages[{i}].{key}" for key in STAGE_SETTINGS)),
                 "begins a stage that changes nothing; give it weights, lr_scale, sync_every or batch_scale",
             )
-        for message in _wrong_weights(table, stage_names(config.data.sources), kept):
+        for message in _wrong_weights(table, stage_names(config.data.sources), weights):
             yield (f"stages[{i}].weights", "data.sources"), message
         for message in _too_short(table, config):
             yield (f"stages[{i}].sync_every", SYNC_EVERY, "semi_sync.fragments", "semi_sync.overlap"), message
@@ -162,6 +170,21 @@ def _broken_names(sources: Sequence[DataSource]) -> Iterator[Broken]:
             yield (key,), f"({_listed([source.name])}) has an ending that stages ignore; remove it"
 
 
+def _broken_shares(sources: Sequence[DataSource]) -> Iterator[Broken]:
+    keys = tuple(f"data.sources[{i}].weight" for i, source in enumerate(sources) if is_share(source.weight))
+    if not keys:
+        return
+    weights = {name: source.weight for name, source in zip(stage_names(sources), sources, strict=True)}
+    others = [name for name, weight in weighed(weights).items() if not is_share(weight)]
+    for message in wrong_shares(weights):
+        yield keys, message
+    if others and abs(total_share(weights.values()) - 1) <= ROUNDING:
+        yield (
+            keys,
+            f"the shares add up to 100%, which leaves nothing for {_listed(others)}; lower them, or set weight = 0 there",
+        )
+
+
 def _broken_caps(config: RunConfig) -> Iterator[Broken]:
     if config.data.max_epochs is None or not config.data.sources:
         return
@@ -170,6 +193,18 @@ def _broken_caps(config: RunConfig) -> Iterator[Broken]:
         yield (key, "training.tokens"), "limits the epochs within a budget; set training.tokens"
     if not config.data.shared:
         yield (key, "data.shared"), "needs the same sources at all islands; set data.shared = true"
+
+
+def low_temperature(config: RunConfig) -> Iterator[Finding]:
+    """Yield a finding for a temperature below 1. Papers often state its inverse, and some call that the temperature."""
+    temperature = config.data.temperature or 1
+    lists = [config.data.sources, *(table.settings.get("data.sources", []) for table in config.islands)]
+    if temperature < 1 and any(source.weight == BY_TOKENS for sources in lists for source in sources):
+        yield Finding(
+            f"data.temperature: {temperature:g} samples by tokens^{1 / temperature:.3g}, so small sources get even less "
+            "than their share by size",
+            f"for a paper's exponent of {temperature:g}, write its inverse, {1 / temperature:.3g}",
+        )
 
 
 def _too_short(table: StageTable, config: RunConfig) -> Iterator[str]:
@@ -186,7 +221,7 @@ def _too_short(table: StageTable, config: RunConfig) -> Iterator[str]:
         yield str(error)
 
 
-def _wrong_weights(table: StageTable, names: Sequence[str], kept: set[str]) -> Iterator[str]:
+def _wrong_weights(table: StageTable, names: Sequence[str], weights: Mapping[str, Weight]) -> Iterator[str]:
     given = _weights_by_name(table)
     if unknown := [name for name in given if name not in names]:
         if len(names) <= NAMED_SOURCES:
@@ -196,8 +231,24 @@ def _wrong_weights(table: StageTable, names: Sequence[str], kept: set[str]) -> I
             yield f"{_listed(unknown)} names no source; the nearest names are {_listed(nearest)}"
     elif len(given) < len(table.weights or ()):
         yield "names a source twice; keep one of the names"
-    elif given and not (kept or any(given.values())):
+    elif given and not any(weights.values()):
         yield "leaves no source with a weight; give at least one a weight above 0"
+    elif given:
+        yield from wrong_shares(weights)
+
+
+def wrong_shares(weights: Mapping[str, Weight]) -> Iterator[str]:
+    """Yield a message if the shares among the weights exceed 100%, or leave a rest that no source takes."""
+    total = total_share(weights.values())
+    shares = {name: weight for name, weight in weighed(weights).items() if is_share(weight)}
+    listed = ", ".join(f"{name} {share}" for name, share in shares.items())
+    if total > 1 + ROUNDING:
+        yield f"the shares add up to {100 * total:g}% ({listed}); lower them to at most 100%"
+    elif shares and total < 1 - ROUNDING and len(shares) == len(weighed(weights)):
+        yield (
+            f"the shares add up to {100 * total:g}% ({listed}), and no other source takes the rest; raise them to 100%, "
+            "or give one source a number"
+        )
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -35,7 +35,9 @@ logger = logging.getLogger(__name__)
 
 REMEDY = "the hub has no usable milestone (milestones.interval); give the run folder of any site, which has its checkpoints"
 """What to do if the hub has nothing to roll back to."""
-AMENDMENT_LIMIT = 64 << 10  # bytes
+AMENDMENT_LIMIT = (
+    1 << 20
+)  # bytes; a stage may list thousands of sources, and a header of MESSAGE_LIMIT must hold it
 
 
 class Rollbacks:

@@ -2,19 +2,21 @@
 
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.data.reading.listed import ListedSource, names_in_run, optional_identities
-from torchtitan_diloco.data.reading.run_mixture import RunMixture
+from torchtitan_diloco.data.reading.epoch_cap import EpochCap
+from torchtitan_diloco.data.reading.listed import names_in_run, optional_identities
+from torchtitan_diloco.data.reading.run_mixture import OwnMixture, RunMixture
 from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.history.amendments import (
     BATCH_SCALE,
     LR_SCALE,
+    RECORDS,
     SYNC_EVERY,
     WEIGHTS,
     Amendment,
@@ -36,25 +38,22 @@ from torchtitan_diloco.outer.history.in_effect import (
     still_wanted,
     with_pending,
 )
+from torchtitan_diloco.outer.history.reweighting import Reweighting
 from torchtitan_diloco.outer.history.rollback import Rollback, is_undone
 from torchtitan_diloco.outer.history.sources import source_requests
 from torchtitan_diloco.outer.history.stages import (
-    Plan,
-    PlannedStage,
-    as_written,
+    Stage,
     by_run_name,
     describe_plan,
     describe_stage,
-    due_stages,
     has_plan,
     is_stage,
-    later_stages,
-    plan_in_effect,
     plan_request,
     stage_id,
     stage_request,
     threshold_of,
 )
+from torchtitan_diloco.outer.history.weights import weighed
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.store.amendment_requests import (
@@ -69,25 +68,14 @@ from torchtitan_diloco.store.events import MISSED_STAGE, Trace
 logger = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class OwnStages:
-    """What an island's file says about stages, and the sources that they name.
-
-    Attributes:
-        has_computed_weights: Whether the run stores weights that follow from the sources' sizes. See `RunMixture`.
-    """
-
-    plan: Plan = field(default_factory=list)
-    sources: Sequence[ListedSource] = ()
-    budget: int = 0
-    has_computed_weights: bool = False
-
-    @classmethod
-    def of(cls, setup: Setup) -> "OwnStages":
-        settings = setup.settings
-        is_computed = settings.get("data.temperature") or settings.get("data.max_epochs")
-        is_stored = bool(is_computed and settings.get("data.shared"))
-        return cls(setup.stages, setup.sources, setup.tokens or 0, is_stored)
+def own_mixture(setup: Setup) -> OwnMixture:
+    settings = setup.settings
+    cap = EpochCap()
+    if epochs := settings.get("data.max_epochs"):
+        cap = EpochCap(epochs, settings["data.held_out"], settings["training.seq_len"])
+    is_computed = settings.get("data.temperature") or epochs
+    is_stored = bool(is_computed and settings.get("data.shared"))
+    return OwnMixture(setup.stages, setup.sources, setup.tokens or 0, cap, is_stored)
 
 
 class LiveConfig:
@@ -98,58 +86,57 @@ class LiveConfig:
     """
 
     def __init__(
-        self, config: SemiSyncConfig, trace: Trace, steps: int = ENDLESS, stages: OwnStages | None = None
+        self, config: SemiSyncConfig, trace: Trace, steps: int = ENDLESS, own: OwnMixture | None = None
     ) -> None:
         """``steps`` limits the sync interval while a token budget leaves the run's length open."""
         self._config = config
         self._trace = trace
         self._steps = steps
-        self._stages = stages or OwnStages()
+        self._own = own or OwnMixture()
         self.agreed: tuple[Amendment, ...] = ()
         self.generation = 0  # of the history that has them
         self._refused: set[str] = set()
         self._acknowledged: set[str] = set()  # adopted by any history that this job has followed
         self._reported_stages: list[dict[str, Any]] | None = None
-        self._forecasts: dict[int, Plan] = {}  # by the inherited tokens, until `agreed` changes
-        self._weights: dict[str, dict[str, float]] = {}  # likewise, by `mixture_at`
+        self._weights: dict[str, dict[str, float]] = {}  # by `mixture_at`, until `agreed` changes
+        # The loop, its gateway and the next slot may each have other amendments.
+        self._mixtures: deque[tuple[tuple[Amendment, ...], int, RunMixture]] = deque(maxlen=3)
 
-    @property
-    def _plan(self) -> Plan:
-        return plan_in_effect(self.agreed, self._stages.plan)
-
-    def _mixture(self, agreed: Sequence[Amendment]) -> RunMixture:
-        return RunMixture(self._stages.sources, agreed, self._stages.budget)
-
-    def _forecast(self, inherited: int) -> Plan:
-        if inherited not in self._forecasts:
-            self._forecasts[inherited] = self._mixture(self.agreed).forecast(self._plan, inherited)
-        return self._forecasts[inherited]
+    def mixture(self, agreed: Sequence[Amendment], inherited: int) -> RunMixture:
+        """Return the mixture of a run with these amendments and ``inherited`` tokens. Every step asks, so it is cached."""
+        agreed = tuple(agreed)
+        for known, tokens, mixture in self._mixtures:
+            if (known, tokens) == (agreed, inherited):
+                return mixture
+        mixture = RunMixture(self._own, agreed, inherited)
+        self._mixtures.appendleft((agreed, inherited, mixture))
+        return mixture
 
     @property
     def _run_names(self) -> dict[str, str]:
-        return names_in_run(self._stages.sources, self.agreed)
+        return names_in_run(self._own.sources, self.agreed)
 
     def _names_in_order(self) -> list[str]:
         """Return the run's names for the sources in the island's file."""
         names = self._run_names
-        return [names[source.stage_name] for source in self._stages.sources]
+        return [names[source.stage_name] for source in self._own.sources]
 
-    def later_stages(self, inherited: int) -> Plan:
-        """Return the stages that have yet to begin, in a branch that has ``inherited`` tokens."""
-        return later_stages(self._forecast(inherited), self.agreed, inherited)
+    def later_weights(self, inherited: int) -> Mapping[int, Mapping[str, float]]:
+        """Return the weights of the stages that have yet to begin, by their ``at_tokens``. See `mixture`."""
+        return self.mixture(self.agreed, inherited).later_weights
 
     def next_threshold(self, slot: int, inherited: int) -> int | None:
         """Return the ``at_tokens`` of the first stage that does not apply to the steps before ``slot``."""
         pending = [threshold_of(each.id) for each in self.agreed if is_stage(each) and each.slot > slot]
-        return min([*pending, *(stage["at_tokens"] for stage in self.later_stages(inherited))], default=None)
+        return min([*pending, *self.later_weights(inherited)], default=None)
 
     def report_missed_stages(self, clock: SlotClock, spent: int, inherited: int) -> None:
         """At the run's end, raise an alert for the stages that the ``spent`` tokens have passed, and that got no step."""
         trained = [
             each for each in self.agreed if not is_stage(each) or clock.due(each.slot - 1) < clock.last_step
         ]
-        stages = later_stages(self._plan, trained, inherited)
-        if missed := [stage for stage in stages if stage["at_tokens"] < spent]:
+        stages = self.mixture(trained, inherited).later_stages
+        if missed := [stage for stage in stages if stage.at_tokens < spent]:
             self._trace.alert(
                 MISSED_STAGE,
                 f"the run has ended without a step of the stage {describe_plan(missed)}; to train it, raise "
@@ -170,7 +157,7 @@ class LiveConfig:
         """Return the amendment requests for the header of ``slot``. Gateway only; rejections are permanent.
 
         Args:
-            sources: The loader's corpora in configuration order, if `OwnStages` does not list them.
+            sources: The loader's corpora in configuration order, if `OwnMixture` does not list them.
             merged, inherited: The run's merged tokens, and those of them that a branch has begun with.
         """
         fit = partial(
@@ -186,15 +173,15 @@ class LiveConfig:
         found = repairs(self.agreed)
         if clock.budget:
             found |= clock.budget.request(self.agreed)
-            found |= plan_request(self.agreed, self._stages.plan)
-        mixtures = [self.weights(slot), *(stage["weights"] for stage in self.later_stages(inherited))]
-        found |= source_requests(self.agreed, optional_identities(self._stages.sources, mixtures))
-        mixture = self._mixture(adopt(self.agreed, found, slot))  # with the budget that this slot adopts
+            found |= plan_request(self.agreed, self._own.plan)
+        mixtures = [self.weights(slot), *self.later_weights(inherited).values()]
+        found |= source_requests(self.agreed, optional_identities(self._own.sources, mixtures))
+        mixture = self.mixture(adopt(self.agreed, found, slot), inherited)  # with the budget of this slot
         stages: dict[str, Changes] = {}
         if clock.budget and clock.steps == ENDLESS:  # the final slots have no steps after them
-            due = mixture.resolve(due_stages(self._plan, self.agreed, merged, inherited), merged)
-            stages = {stage_id(each): mixture.dated(self._stage_changes(each, fit), merged) for each in due}
-        if self._stages.has_computed_weights and not stages:
+            due = mixture.begin_stages(merged)
+            stages = {stage_id(stage): self._stage_changes(stage, weights, fit) for stage, weights in due}
+        if self._own.has_computed_weights and not stages:
             found |= mixture.request(merged)
         found |= stages
         if (folder := self._trace.folder) is not None:
@@ -202,10 +189,11 @@ class LiveConfig:
             note_offered(folder.parent, found.keys(), self.generation)
         return found
 
-    def _stage_changes(self, stage: PlannedStage, fit: Callable[..., Changes]) -> Changes:
-        request = stage_request(stage, self._run_names)
+    def _stage_changes(self, stage: Stage, reweighting: Reweighting, fit: Callable[..., Changes]) -> Changes:
+        request = stage_request(stage, reweighting.weights)
+        of_weights = reweighting.changes() if WEIGHTS in request else {}
         try:
-            return fit(request, agreed=self.agreed)
+            return {**of_weights, **fit(request, agreed=self.agreed)}
         except ValueError as error:
             # Only the sync interval can be refused, and the mixture must not wait for it.
             self._refuse(
@@ -213,7 +201,8 @@ class LiveConfig:
             )
             del request[SYNC_EVERY]
             # An amendment needs a setting, so a stage that has no other repeats the scale in effect.
-            return fit(request or {BATCH_SCALE: self.batch_scale(ENDLESS)}, agreed=self.agreed)
+            request = request or {BATCH_SCALE: self.batch_scale(ENDLESS)}
+            return {**of_weights, **fit(request, agreed=self.agreed)}
 
     def _manual_changes(
         self, folder: Path, agreed: Sequence[Amendment], fit: Callable[..., Changes]
@@ -256,7 +245,8 @@ class LiveConfig:
                 changes = {}
                 for key, (assumed, after) in amendment.changes.items():
                     _, before = history(agreed[:i], key, assumed)[-1]
-                    changes[key] = [before, after]
+                    if key not in RECORDS:
+                        changes[key] = [before, after]
                 self._trace.event("amend", **amendment.to_json() | {"changes": changes})
                 for key, pair in changes.items():
                     before, after = (describe_value(key, value) for value in pair)
@@ -265,16 +255,19 @@ class LiveConfig:
 
     def report_stages(self, clock: SlotClock, inherited: int) -> None:
         """Write the event ``stages`` if they have changed or one has begun. It omits those that a branch has passed."""
-        plan = self._forecast(inherited)
+        mixture = self.mixture(self.agreed, inherited)
+        plan = mixture.plan
+        forecasts = mixture.begun_weights | mixture.later_weights
         slots = {threshold_of(each.id): each.slot for each in self.agreed if is_stage(each)}
         stages = []
         for number, stage in enumerate(plan, start=2):  # the sources' own weights are the first stage
-            slot = slots.get(stage["at_tokens"])
-            if stage["at_tokens"] > inherited:
-                stages.append({"number": number, **stage, "step": slot and clock.due(slot - 1)})
+            if stage.at_tokens > inherited:
+                slot = slots.get(stage.at_tokens)
+                described = {"weights": weighed(forecasts.get(stage.at_tokens, {})), **stage.to_json()}
+                stages.append({"number": number, **described, "step": slot and clock.due(slot - 1)})
         if stages == self._reported_stages or not (plan or has_plan(self.agreed)):
             return
-        if self._reported_stages is None and as_written(self._stages.plan) not in ([], as_written(plan)):
+        if self._reported_stages is None and self._own.plan not in ([], plan):
             logger.warning(
                 "this island follows the run's stages, not those in its file: %s", describe_plan(plan)
             )
@@ -305,7 +298,6 @@ class LiveConfig:
     def restore(self, agreed: tuple[Amendment, ...]) -> None:
         """Take a checkpoint's amendments, which were reported when they were adopted."""
         if agreed != self.agreed:
-            self._forecasts = {}
             self._weights = {}
         self.agreed = agreed
         self._acknowledged.update(amendment.id for amendment in agreed)

@@ -32,7 +32,7 @@ from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.gateways.build import build_gateways
 from torchtitan_diloco.semi_sync.guard.loss import LossGuard
 from torchtitan_diloco.semi_sync.guard.lr_scales import LrScales
-from torchtitan_diloco.semi_sync.live_config import LiveConfig, OwnStages
+from torchtitan_diloco.semi_sync.live_config import LiveConfig, own_mixture
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.semi_sync.pending import PendingSync, SentSnapshots, SyncState
@@ -81,8 +81,8 @@ class LoopState:
         # Shards can be reassigned only if every island stops reading until the slot ends.
         blocks = len(self.fragments) == 1 and config.overlap == 0 and not config.traits.hub_clock
         founders = None if blocks else config.num_islands
+        self.live_config = LiveConfig(config, setup.trace, setup.steps, own_mixture(setup))
         self.data = self._make_data(founders)
-        self.live_config = LiveConfig(config, setup.trace, setup.steps, OwnStages.of(setup))
         self._source_watch = SourceWatch(setup, self.live_config)
         self.trains_through_faults = config.trains_through_faults(is_elastic=self.data.is_leased)
         self.trains_every_step = not (self.budget or config.keep_pace)
@@ -95,7 +95,7 @@ class LoopState:
     def _make_data(self, founders: int | None) -> DataAssignment:
         setup = self.setup
         if setup.settings.get(SETTING) == ELASTIC:
-            return LeasedData(setup, len(self.fragments))
+            return LeasedData(setup, len(self.fragments), self.live_config)
         if setup.batches is not None:
             return CountedData(setup, setup.batches, founders)
         return DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, founders)

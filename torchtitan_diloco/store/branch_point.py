@@ -21,10 +21,11 @@ from torchtitan_diloco.outer.history.amendments import (
     history,
     in_order,
 )
-from torchtitan_diloco.outer.history.in_effect import settings_in_effect
+from torchtitan_diloco.outer.history.in_effect import wanted_weights
 from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
 from torchtitan_diloco.outer.history.sources import run_names
 from torchtitan_diloco.outer.history.stages import Plan, due_stages, later_stages
+from torchtitan_diloco.outer.history.weights import as_numbers
 from torchtitan_diloco.outer.samples.assignment import split
 from torchtitan_diloco.outer.samples.leases import run_positions
 from torchtitan_diloco.outer.spec import MANIFEST
@@ -149,12 +150,15 @@ class BranchPoint:
         return AgreedBudget.of(self.amendments).tokens
 
     def amended(self) -> dict[str, tuple[Any, Any]]:
-        """Return the first and the latest value of each amended setting. The token budget is not among them."""
+        """Return the first and the latest value of each amended setting. The token budget is not among them.
+
+        The latest weights are those before any cap, as numbers.
+        """
         amendments = self.amendments
         values = {key: history(amendments, key, None) for key in sorted(amended(amendments))}
         ends = {key: (each[0][1], each[-1][1]) for key, each in values.items()}
         if WEIGHTS in ends:
-            ends[WEIGHTS] = ends[WEIGHTS][0], settings_in_effect({}, amendments)[WEIGHTS]
+            ends[WEIGHTS] = ends[WEIGHTS][0], as_numbers(wanted_weights(amendments))
         return ends
 
     def added_names(self) -> dict[str, str]:

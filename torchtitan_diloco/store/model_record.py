@@ -31,6 +31,8 @@ CORPORA = "corpora"
 """The key in the settings for ``samples.identities``. Records from before 0.6.0 lack it."""
 LONGEST_SEQUENCE = "longest_sequence"
 """The key in the settings for ``context_length.longest_sequence``. Records from before 0.8.0 lack it."""
+ORIGIN_PROGRESS = "origin_progress"
+"""The key in the settings for ``file_mixture.origin_progress``, in a branch with caps. Records from before 1.2.0 lack it."""
 MAX_PACKED_BYTES = 1 << 28
 """Limit of a record that an island sends to the hub, before and after compression."""
 

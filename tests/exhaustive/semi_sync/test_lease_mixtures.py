@@ -9,6 +9,7 @@ import pytest
 from harness.sites import virtual_network
 from tests.helpers.leasing_sites import LeasingFleet, source
 from torchtitan_diloco.data.reading.streams import Part
+from torchtitan_diloco.outer.history.stages import Stage
 from torchtitan_diloco.semi_sync.data.lease_holder import LeaseHolder
 
 PARTS = [Part(2 * k, 2, 100) for k in range(8)]
@@ -96,7 +97,7 @@ def staged_alerts(fleet_of, at_tokens, stored_of_b):
         b = source("b", 800, weight=0).stored_as(tuple(part_of(stored_of_b)))
         site = fleet.add(island, sources=[a, b], batch_size=2 + island)
         site.tokens = 800
-        site.stages = [{"at_tokens": at_tokens, "weights": {b.name: 1.0}}]
+        site.stages = [Stage(at_tokens, {b.name: 1.0})]
     fleet.run()
     assert not alerts(fleet, 1)
     return alerts(fleet, 0)

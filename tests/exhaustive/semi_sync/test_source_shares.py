@@ -19,6 +19,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.data.reading.streams import shares_of
 from torchtitan_diloco.data.reading.walk import LeaseWalk
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.outer.history.stages import Stage
 
 STEPS = 160
 FRAGMENTS = 2
@@ -121,7 +122,7 @@ def test_each_source_gets_its_share_through_stops_kills_a_purge_and_a_stage(tmp_
         for site in sites:
             site.tokens = 2 * STEPS * BATCH
             weights = {name * 12: weight for name, weight in STAGE.items()}
-            site.stages = [{"at_tokens": site.tokens // 2, "weights": weights}]
+            site.stages = [Stage(site.tokens // 2, weights)]
         run(network, steady.run_job, partial(troubled_chain, troubled, rng))
     assert troubled.jobs > 3
     for learner in learners:

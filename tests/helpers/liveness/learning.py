@@ -23,6 +23,7 @@ from tests.helpers.liveness.lighthouse import LIGHTHOUSE, SETTINGS, STEP_S, Gloo
 from tests.helpers.liveness.search import with_defaults
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.reading import walk
+from torchtitan_diloco.outer.history.stages import Stage
 from torchtitan_diloco.outer.outage import HUNG_INTERVALS
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data.token_account import TokenAccount
@@ -265,7 +266,7 @@ class LearningRun:
         shape.method = scenario.method
         tokens = scenario.tokens if scenario.has_budget else None
         config = with_defaults(shape, path.name, tokens)
-        stages = [{"at_tokens": int(scenario.stage_at * scenario.tokens), "weights": {SOURCES[1].name: 1.0}}]
+        stages = [Stage(int(scenario.stage_at * scenario.tokens), {SOURCES[1].name: 1.0})]
         self._sites = []
         for island, plan in enumerate(scenario.sites):
             learner = ConvexLearner(island, plan.batch_size, scenario.seed)

@@ -4,6 +4,7 @@ from collections import defaultdict
 from itertools import pairwise
 from unittest import mock
 
+from torchtitan_diloco.outer.history.stages import Stage
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 EVERY, PAUSE_S, REJOIN_S = 20, 3.0, 6.0
@@ -15,7 +16,7 @@ def plan_stage(sites, step):
     tokens = step * sum(site.learner.batch_size for site in sites)
     weights = {source.name: 1.0 for source in sites[0].learner.sources}
     for site in sites:
-        site.stages = [{"at_tokens": tokens, "weights": weights, "lr_scale": 0.5}]
+        site.stages = [Stage(tokens, weights, lr_scale=0.5)]
 
 
 class StepTimes:

@@ -232,3 +232,34 @@ def test_a_site_refuses_to_change_a_stage_that_it_has_seen_begin(run: Path) -> N
         main(["run.toml", "--stages", "--no-wait"])
     Path("run.toml").write_text(FILE.format(method="diloco") + STAGE)
     assert main(["run.toml", "--stages", "--no-wait"]) == 0
+
+
+def test_a_file_with_only_stages_takes_the_rest_from_the_runs_file(run: Path) -> None:
+    budget, _, stage = STAGE.partition("[[stages]]")
+    (run / "config.toml").write_text(FILE.format(method="diloco") + budget)
+    Path("stages.toml").write_text(f"[[stages]]{stage}".replace("a = 0, b = 2", 'b = "30%"'))
+    assert main([str(run), "--stages-from", "stages.toml", "--no-wait"]) == 0
+    assert list(asked(run / "island-0").values()) == [
+        {"stages": [{"at_tokens": 5000, "listed": {"b": "30%"}}]}
+    ]
+    Path("stages.toml").write_text(f"[[stages]]{stage}".replace("b =", "c ="))
+    with pytest.raises(UserError, match='"c" names no source'):
+        main([str(run), "--stages-from", "stages.toml"])
+    (run / "config.toml").unlink()
+    with pytest.raises(UserError, match="give the run's TOML file as RUN"):
+        main([str(run), "--stages-from", "stages.toml"])
+
+
+def test_the_request_for_stages_does_not_grow_with_the_sources(run: Path) -> None:
+    sources = "".join(f'[[data.sources]]\npath = "language-{number}"\n' for number in range(1500))
+    stages = STAGE + "[[stages]]\nat_tokens = 6000\nbatch_scale = 2\n"
+    Path("run.toml").write_text(FILE.format(method="diloco") + sources + stages)
+    assert main(["run.toml", "--stages", "--no-wait"]) == 0
+    assert len(json.dumps(asked(run / "island-0"))) < 200
+
+
+def test_weights_may_be_shares(run: Path) -> None:
+    assert main([str(run), "--weights", "20%,4", "--no-wait"]) == 0
+    assert list(asked(run / "island-0").values()) == [{"data.sources.weight": pytest.approx([1, 4])}]
+    with pytest.raises(UserError, match="add up to 120%"):
+        main([str(run), "--weights", "60%,60%"])

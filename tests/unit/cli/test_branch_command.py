@@ -154,7 +154,7 @@ def test_weights_replace_those_of_the_stage_even_if_the_run_began_with_them():
     assert shares_read() == pytest.approx({"web": 0.5, "math": 0.5}, abs=0.05)
 
 
-def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has_used():
+def test_computed_weights_and_partial_stages_become_the_numbers_before_the_cap():
     text = (
         MAIN[: MAIN.index("stages")]
         + """
@@ -169,8 +169,6 @@ def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has
     )
     Path("many.toml").write_text(text)
     train("many.toml")
-    used = events(Path("outputs/many/island-0"), "mixture")[-1]["weights"]
-    shares = {name: weight / sum(used.values()) for name, weight in used.items()}
     with_corpora = branch("--at 512 --cooldown 1280", "many.toml")["data"]
     for corpus in ("web", "math"):
         shutil.rmtree(corpus)
@@ -178,7 +176,7 @@ def test_computed_weights_and_partial_stages_become_the_numbers_that_the_run_has
     assert tomllib.loads(Path("at_hub.toml").read_text())["data"] == with_corpora
     assert with_corpora.keys() == {"sources", "max_epochs"}
     web, sums = (source["weight"] for source in with_corpora["sources"])
-    assert sums / (web + sums) == pytest.approx(shares["sums"])
+    assert (web, sums) == (pytest.approx(1, abs=0.05), 2)
 
 
 def test_longer_sequences_come_from_the_same_corpora(capsys):

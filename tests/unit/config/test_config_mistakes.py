@@ -258,7 +258,7 @@ ONE_MISTAKE = {
     ),
     "range in an inline table": (
         "[data]\nsources = [\n  {path = 'a'},\n  {path = 'b', weight = -1},\n]",
-        "FILE:4: data.sources[1].weight: must be at least 0, got -1.0",
+        "FILE:4: data.sources[1].weight: must be from 0 to 1e15, or a share of at most 100%, got -1.0",
     ),
     "longer than milliseconds can count": (
         "[transport]\nexchange_timeout_s = 1e30",
@@ -385,7 +385,7 @@ COMMAND_LINE = {
     ),
     "range in JSON": (
         ["--data.sources", '[{"path": "a", "weight": -1}]'],
-        "data.sources[0].weight: must be at least 0, got -1.0",
+        "data.sources[0].weight: must be from 0 to 1e15, or a share of at most 100%, got -1.0",
     ),
 }
 

@@ -6,8 +6,8 @@ import pytest
 
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml
 from torchtitan_diloco.config.schema.titan import Count
-from torchtitan_diloco.data.reading.source_weights import plan_of
-from torchtitan_diloco.outer.history.stages import Mixture
+from torchtitan_diloco.config.stages import written_plan
+from torchtitan_diloco.outer.history.stages import Mixture, Stage
 from torchtitan_diloco.workflows.plan.shares import planned_mixtures
 
 RUN = """
@@ -37,14 +37,14 @@ def written(folder: Path, text: str) -> Path:
 
 def test_stages_have_tokens_and_weights_by_the_names_of_the_sources(tmp_path: Path) -> None:
     config = load_config(written(tmp_path, RUN)).config
-    assert plan_of(config) == [
-        {"at_tokens": 8 * 10**9, "weights": {"web": 3, "code": 1}},
-        {"at_tokens": 10**10, "weights": {"code": 0.5}, "lr_scale": 0.8, "sync_every": 40},
+    assert written_plan(config) == [
+        Stage(8 * 10**9, {"web": 3, "code": 1}),
+        Stage(10**10, {"code": 0.5}, lr_scale=0.8, sync_every=40),
     ]
     assert load_config(written(tmp_path, to_toml(config))).config.stages == config.stages
 
 
-def test_the_plan_of_a_cooldown_begins_with_the_stage_that_its_run_has_reached(tmp_path: Path) -> None:
+def test_the_written_plan_a_cooldown_begins_with_the_stage_that_its_run_has_reached(tmp_path: Path) -> None:
     config = load_config(written(tmp_path, RUN)).config
     config.training.cooldown_tokens = Count(2 * 10**9)
     assert planned_mixtures(config)[0] == Mixture(9 * 10**9, 10**10, {"web": 0.75, "code": 0.25})
@@ -56,7 +56,12 @@ def test_the_plan_of_a_cooldown_begins_with_the_stage_that_its_run_has_reached(t
         ("code = 1,", "cod = 1,", 'stages[0].weights: "cod" names no source; the sources are "web", "code"'),
         ("code = 1,", "code.x = 1,", "put a name that has a dot in quotes"),
         ("code = 1,", 'code = "1",', '"code" must be a number'),
-        ("code = 1,", "code = -1,", "stages[0].weights: must be from 0 to 1e9"),
+        ("code = 1,", "code = -1,", "stages[0].weights: must be from 0 to 1e15"),
+        ("code = 1,", 'code = "101%",', "or shares of at most 100%"),
+        ("code = 1,", 'code = "-5%",', 'must be a number, or a share such as "30%"'),
+        ("code = 1,", 'code = "tokens",', "must be a number, or a share"),
+        ("code = 1, web = 3", 'code = "60%", web = "50%"', "add up to 110% (web 50%, code 60%)"),
+        ("code = 0.5", 'code = "50%"', "no other source takes the rest"),
         ("code = 0.5", "code = 0", "leaves no source with a weight"),
         ("code = 0.5", "code = 1, web = 1", "names a source twice"),
         ("{ code = 1, web = 3 }", "[3, 1]", "must be a table of numbers"),
@@ -86,23 +91,33 @@ def test_a_wrong_stage_is_refused_once(tmp_path: Path, old: str, new: str, error
 
 def test_a_stage_lists_only_what_changes(tmp_path: Path) -> None:
     text = RUN.replace("code = 1, web = 3", "code = 2").replace('weights = { "web', '# { "web')
-    first, second = plan_of(load_config(written(tmp_path, text)).config)
-    assert first["weights"] == second["weights"] == {"web": 1, "code": 2}
-    assert second["lr_scale"] == 0.8
     config = load_config(written(tmp_path, text)).config
+    assert written_plan(config) == [
+        Stage(8 * 10**9, {"code": 2}, keeps_others=True),
+        Stage(10**10, {}, keeps_others=True, lr_scale=0.8, sync_every=40),
+    ]
+    assert [part.shares["code"] for part in planned_mixtures(config)] == [0, 2 / 3, 2 / 3]
+    assert load_config(written(tmp_path, to_toml(config))).config.stages == config.stages
+
+
+def test_a_share_holds_while_a_stage_changes_the_other_weights(tmp_path: Path) -> None:
+    text = RUN.replace("code = 1, web = 3", 'code = " 12.5 %"').replace('" = 0, code = 0.5', '" = 70')
+    config = load_config(written(tmp_path, text)).config
+    assert [part.shares["code"] for part in planned_mixtures(config)] == pytest.approx([0, 0.125, 0.125])
+    assert config.stages[0].weights == {"code": "12.5%"}
     assert load_config(written(tmp_path, to_toml(config))).config.stages == config.stages
 
 
 @pytest.mark.parametrize("first", ["code = 1, web = 3", "code = 1"])
 def test_an_added_source_changes_no_earlier_stage(tmp_path: Path, first: str) -> None:
     text = RUN.replace("code = 1, web = 3", first)
-    before = plan_of(load_config(written(tmp_path, text)).config)
+    before = written_plan(load_config(written(tmp_path, text)).config)
     # Without a name of its own, its path would rename the other "web".
     text += '[[data.sources]]\npath = "ja/web"\nname = "ja"\nweight = 0\n'
     text += "[[stages]]\nat_tokens = 1.05e10\nweights = { ja = 1 }"
-    *earlier, added = plan_of(load_config(written(tmp_path, text)).config)
+    *earlier, added = written_plan(load_config(written(tmp_path, text)).config)
     assert earlier == before
-    assert added["weights"] == {"code": 0.5, "ja": 1}
+    assert added == Stage(105 * 10**8, {"ja": 1}, keeps_others=True)
 
 
 @pytest.mark.parametrize(
@@ -114,6 +129,11 @@ def test_an_added_source_changes_no_earlier_stage(tmp_path: Path, first: str) ->
             "the name of data.sources[0]",
         ),
         ('data = {max_epochs = 4, sources = [{path = "a"}]}', "set training.tokens"),
+        ('data.sources = [{path = "a", weight = "30%"}]', "no other source takes the rest"),
+        ('data.sources = [{path = "a", weight = "100%"}, {path = "b"}]', 'leaves nothing for "b"'),
+        ('data.sources = [{path = "a", weight = "3"}]', "write 3 without quotes"),
+        ('data.sources = [{path = "a", weight = 1e308}]', "must be from 0 to 1e15"),
+        ("data.alpha = 0.3", "set data.temperature to 1/alpha"),
         ("data.temperature = 0", "must be greater than 0"),
     ],
 )

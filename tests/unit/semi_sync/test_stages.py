@@ -1,6 +1,5 @@
 """Stages: when they begin, and how they combine with `amend`, lost histories and branches."""
 
-import math
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,25 +20,34 @@ from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.completion import stage_lines
 from torchtitan_diloco.observe.views.status import run_status
-from torchtitan_diloco.outer.history.amendments import LR_SCALE, STAGES, TOKENS, WEIGHTS, Amendment
+from torchtitan_diloco.outer.history.amendments import (
+    COMPUTED_WEIGHTS,
+    LR_SCALE,
+    STAGES,
+    TOKENS,
+    WEIGHTS,
+    WEIGHTS_SINCE,
+    Amendment,
+)
 from torchtitan_diloco.outer.history.in_effect import repairs, requests_of
-from torchtitan_diloco.outer.history.stages import Plan, stage_id
+from torchtitan_diloco.outer.history.stages import Plan, Stage, plan_to_json, stage_id
 from torchtitan_diloco.store.amendment_requests import ask, ask_again
 from torchtitan_diloco.store.events import MISSED_STAGE
 
 PLAN: Plan = [
-    {"at_tokens": 200, "weights": {"b": 1.0}, "lr_scale": 0.5},
-    {"at_tokens": 600, "weights": {"a": 1.0, "b": 3.0}, "sync_every": 20},
+    Stage(200, {"b": 1.0}, lr_scale=0.5),
+    Stage(600, {"a": 1.0, "b": 3.0}, sync_every=20),
 ]
+CAPPED = {"data.shared": True, "data.max_epochs": 1, "data.held_out": 0.0, "training.seq_len": 10}
 
 
 class Island:
     """A lone island whose file reads only "a". A step has one sample and 10 tokens, and a sync interval 10 steps."""
 
     def __init__(
-        self, folder: Path, plan: Plan, names: Sequence[str] = "ab", inherited: int = 0, cap: float = math.inf
+        self, folder: Path, plan: Plan, names: Sequence[str] = "ab", inherited: int = 0, cap: int = 0
     ) -> None:
-        """``cap`` has the most tokens of the source "b"."""
+        """``cap`` has the sequences of the source "b", of which the run may then read one epoch."""
         self.folder = folder / "island-0"
         self.feed = Feed([source(name, 1000, 4, float(name == "a")) for name in names], batch=1, island=0)
         self.names = {each.name: name for each, name in zip(self.feed.sources, names, strict=True)}
@@ -60,11 +68,11 @@ class Island:
                     stage_name=own,
                     name=name,
                     weight=float(own == "a"),
-                    most_tokens=cap if own == "b" else math.inf,
+                    sequences=cap if own == "b" else 1000,
                 )
                 for name, own in self.names.items()
             ],
-            settings={"data.shared": True, "data.max_epochs": 1} if cap < math.inf else {},
+            settings=CAPPED if cap else {},
         )
         if inherited:
             self.method.inherited_tokens = inherited
@@ -107,7 +115,7 @@ def test_each_stage_begins_one_sync_interval_after_its_threshold(tmp_path: Path)
 def test_a_stage_within_the_budget_that_gets_no_step_raises_an_alert(
     tmp_path: Path, at_tokens, is_missed
 ) -> None:
-    island = Island(tmp_path, [{"at_tokens": at_tokens, "weights": {"b": 1.0}}])
+    island = Island(tmp_path, [Stage(at_tokens, {"b": 1.0})])
     assert ("b" in island.read(200)) == (at_tokens == 1800)
     island.method.leave("done")
     assert [event["kind"] for event in island.events("alert")] == [MISSED_STAGE] * is_missed
@@ -154,15 +162,15 @@ def test_amended_weights_hold_until_the_next_stage(tmp_path: Path) -> None:
 @pytest.mark.parametrize("in_file", [[], PLAN[1:]], ids=["none", "others"])
 def test_amend_gives_a_run_stages(tmp_path: Path, in_file: Plan) -> None:
     island = Island(tmp_path, in_file)
-    ask(island.folder, "1-a", {STAGES: PLAN[:1]})  # in the slot that also adopts the file's
+    ask(island.folder, "1-a", {STAGES: plan_to_json(PLAN[:1])})  # in the slot that also adopts the file's
     assert island.read(110) == {"a": 30, "b": 80}
 
 
 def test_amend_changes_only_the_stages_that_have_not_begun(tmp_path: Path) -> None:
     island = Island(tmp_path, PLAN)
     island.read(20)  # the next slot adopts the first of them
-    ask(island.folder, "1-a", {STAGES: PLAN[1:]})
-    ask(island.folder, "2-a", {STAGES: [PLAN[0], {"at_tokens": 400, "weights": {"a": 1.0}}]})
+    ask(island.folder, "1-a", {STAGES: plan_to_json(PLAN[1:])})
+    ask(island.folder, "2-a", {STAGES: [PLAN[0].to_json(), {"at_tokens": 400, "weights": {"a": 1.0}}]})
     island.read(30)
     (error,) = island.events("error")
     assert error["id"] == "1-a" and "at 200 tokens (b 100%, lr_scale = 0.5) has begun" in error["message"]
@@ -170,9 +178,9 @@ def test_amend_changes_only_the_stages_that_have_not_begun(tmp_path: Path) -> No
 
 
 def test_a_begun_stage_stays_if_the_file_retires_the_source_that_it_omits(tmp_path: Path) -> None:
-    island = Island(tmp_path, [{"at_tokens": 200, "weights": {"b": 1.0}, "listed": {"b": 1.0}}])
+    island = Island(tmp_path, [Stage(200, {"b": 1.0}, keeps_others=True)])
     island.read(50)
-    retired: Plan = [{"at_tokens": 200, "weights": {"b": 1.0}}]
+    retired = [{"at_tokens": 200, "weights": {"b": 1.0}}]
     ask(island.folder, "1-a", {STAGES: retired})
     island.read(80)
     assert island.events("error") == []
@@ -180,7 +188,7 @@ def test_a_begun_stage_stays_if_the_file_retires_the_source_that_it_omits(tmp_pa
 
 
 def test_a_stage_whose_sync_interval_does_not_fit_still_changes_the_mixture(tmp_path: Path) -> None:
-    island = Island(tmp_path, [{"at_tokens": 200, "weights": {"b": 1.0}, "sync_every": 500}])
+    island = Island(tmp_path, [Stage(200, {"b": 1.0}, sync_every=500)])
     assert island.read(50) == {"a": 30, "b": 20}
     (error,) = island.events("error")
     assert "keeps the sync interval" in error["message"]
@@ -234,8 +242,8 @@ def test_an_island_that_lacks_a_source_requests_it_by_name_and_the_others_transl
 
 def test_a_stage_changes_only_what_it_lists_also_after_amend(tmp_path: Path) -> None:
     plan: Plan = [
-        {"at_tokens": 400, "weights": {"a": 1.0}, "listed": {}, "batch_scale": 2},
-        {"at_tokens": 900, "weights": {"a": 1.0, "c": 1.0}, "listed": {"c": 1.0}},
+        Stage(400, {}, keeps_others=True, batch_scale=2),
+        Stage(900, {"c": 1.0}, keeps_others=True),
     ]
     island = Island(tmp_path, plan, "abc")
     ask(island.folder, "1", {WEIGHTS: [0, 1, 0]})
@@ -250,10 +258,54 @@ def test_a_stage_changes_only_what_it_lists_also_after_amend(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("amendment", [{}, {WEIGHTS: [1, 9]}, {TOKENS: 4000}])
 def test_a_cap_holds_through_a_stage_and_an_amendment(tmp_path: Path, amendment: dict[str, Any]) -> None:
-    island = Island(tmp_path, [{"at_tokens": 200, "weights": {}, "listed": {"b": 1.0}}], cap=600)
+    island = Island(tmp_path, [Stage(200, {"b": 1.0}, keeps_others=True)], cap=69)
     seen = Counter(island.read(80))
     if amendment:
         ask(island.folder, "1", amendment)
     seen.update(island.read(amendment.get(TOKENS, 2000) // 10))
-    assert 54 <= seen["b"] <= 62  # `most_tokens` leaves room for the last two
+    assert 54 <= seen["b"] <= 62  # 60 are planned, and the rest of the cap is spare
     assert len(island.method.loop.live_config.agreed) < 9
+
+
+def test_a_share_holds_through_later_stages_and_status_shows_it(tmp_path: Path) -> None:
+    plan = [Stage(200, {"b": "25%"}, keeps_others=True), Stage(900, {"c": 2.0}, keeps_others=True)]
+    island = Island(tmp_path, plan, "abc")
+    island.read(30)
+    assert next(stage_lines(run_status(read_folders(tmp_path)))).endswith("at 200 tokens (b = 25%).")
+    assert island.read(90) == pytest.approx({"a": 45, "b": 15}, abs=1)
+    island.read(100)
+    assert island.read(200) == pytest.approx({"a": 25, "b": 25, "c": 50}, abs=1)
+
+
+def test_a_stage_that_drops_all_that_amend_has_left_gets_the_weights_of_the_file(tmp_path: Path) -> None:
+    island = Island(tmp_path, [Stage(600, {"b": 0.0}, keeps_others=True)])
+    ask(island.folder, "1", {WEIGHTS: [0, 1]})
+    island.read(70)
+    assert island.read(100) == {"a": 30}
+
+
+def test_a_capped_run_of_release_1_1_keeps_its_plan_until_its_weights_are_amended(tmp_path: Path) -> None:
+    """That release has planned a stage as if it held to the end, although the next one drops the source."""
+    plan = [Stage(400, {"b": 1.0}, keeps_others=True), Stage(1200, {"b": 0.0}, keeps_others=True)]
+    island = Island(tmp_path, plan, cap=69)
+    a, b = island.names
+    live = island.method.loop.live_config
+    stored = Amendment(COMPUTED_WEIGHTS, 1, {WEIGHTS: [{}, {a: 1.0, b: 0.0}], WEIGHTS_SINCE: [0, 0]})
+    old = live.mixture([stored], 0)
+    assert old.request(100) == {}
+    ((_, begun),) = old.begin_stages(400)
+    assert begun.weights == pytest.approx({a: 2 - 0.745, b: 0.745}, abs=1e-3)  # 596 of the last 1,600 tokens
+    agreed = [stored, Amendment(stage_id(plan[0]), 5, begun.changes())]
+    assert live.mixture(agreed, 0).request(500) == {}
+    amended = live.mixture([*agreed, adopted("1", 6, WEIGHTS, {a: 1.0, b: 1.0})], 0)
+    (changes,) = amended.request(600).values()
+    assert changes[WEIGHTS][1] == {a: 1.0, b: 1.0}
+
+
+def test_other_stages_make_a_capped_run_plan_again(tmp_path: Path) -> None:
+    first = Stage(100, {"b": 1.0}, keeps_others=True)
+    island = Island(tmp_path, [first], cap=69)
+    seen = Counter(island.read(40))
+    ask(island.folder, "1", {STAGES: plan_to_json([first, Stage(1200, {"b": 0.0}, keeps_others=True)])})
+    seen.update(island.read(70))
+    assert island.read(120) == pytest.approx({"a": 25, "b": 25}, abs=1)

@@ -36,7 +36,7 @@ def _has_weights(layer: Layer) -> bool:
     """Return whether the user has given any of the layer's sources a number above 0 as its weight."""
     sources = enumerate(layer.values.get(SOURCES, []))
     written = (source.weight for i, source in sources if f"{SOURCES}[{i}].weight" in layer.where)
-    return any(weight not in (0, BY_TOKENS) for weight in written)
+    return any(weight and not isinstance(weight, str) for weight in written)
 
 
 def _missing_weights(layer: Layer) -> Iterator[Finding]:

@@ -21,6 +21,7 @@ from torchtitan_diloco.config.schema.fields import (
     sections,
 )
 from torchtitan_diloco.config.validation.errors import without_secrets
+from torchtitan_diloco.outer.history.weights import Weight, is_share, parse_weight
 from torchtitan_diloco.outer.registry import OPTION_TABLES
 
 _INTEGER = re.compile(r"[+-]?[0-9][0-9_]*")
@@ -33,6 +34,7 @@ _MUST_BE = {
     "str": "a string",
     "choice": "a string",
     "list": "an array",
+    "weight": 'a number, or a share such as "30%"',
     "numbers": "a table of numbers, such as { web = 3, code = 1 }",
     "table": "a table",
 }
@@ -42,6 +44,8 @@ _SAME_SECTION = 0.15
 """Bonus of a near miss in the section it was written in over the same name elsewhere."""
 _OTHER_TRAINERS = {"learning_rate": "lr", "max_steps": "steps"}
 """Hugging Face's names of common settings."""
+_EXPONENTS = ("data.alpha", "data.exponent")
+"""The papers' names for the inverse of ``data.temperature``."""
 
 
 class WrongValue(Exception):
@@ -114,9 +118,16 @@ def check_value(kind: Kind, value: Any) -> Any:
             return value
         if kind.choices:
             raise WrongValue(f"must be an array, {_one_of(kind.choices)}, got {describe_value(value)}")
+    elif kind.base == "weight":
+        if is_share(value):
+            return parse_weight(value)
+        if value in kind.choices:
+            return value
+        if type(value) in (int, float):
+            return check_value(Kind(base="float"), value)
     elif kind.base == "numbers":
         if isinstance(value, dict):
-            return _check_numbers(value)
+            return _check_numbers(Kind(base="weight" if kind.has_shares else "float"), value)
     elif isinstance(value, str):
         if kind.base == "choice" and value not in kind.choices:
             near = nearest_choice(value, kind.choices)
@@ -142,11 +153,11 @@ def _check_items(kind: Kind, value: list[Any]) -> list[Any]:
     return checked
 
 
-def _check_numbers(table: dict[str, Any]) -> dict[str, float]:
+def _check_numbers(entry: Kind, table: dict[str, Any]) -> dict[str, Weight]:
     checked = {}
     for name, value in table.items():
         try:
-            checked[name] = check_value(Kind(base="float"), value)
+            checked[name] = check_value(entry, value)
         except WrongValue as e:
             hint = "; put a name that has a dot in quotes" if isinstance(value, dict) else ""
             raise WrongValue(f"{_quoted(name)} {e}{hint}") from None
@@ -173,7 +184,7 @@ def _without_quotes(kind: Kind, value: object) -> str:
         parse_text(kind, value)
     except WrongValue:
         return ""
-    return f"; write {value} without quotes" if kind.base in ("bool", "int", "float") else ""
+    return f"; write {value} without quotes" if kind.base in ("bool", "int", "float", "weight") else ""
 
 
 def parse_text(kind: Kind, text: str) -> Any:
@@ -199,7 +210,7 @@ def parse_text(kind: Kind, text: str) -> Any:
         if not _INTEGER.fullmatch(text) or len(text) > 40:
             raise WrongValue(f"must be {_expected(kind)}, got {_quoted(text)}")
         return check_value(kind, int(text.replace("_", "")))
-    if kind.base == "float":
+    if kind.base == "float" or (kind.base == "weight" and not is_share(text) and text not in kind.choices):
         try:
             number = float(text)
         except ValueError:
@@ -237,6 +248,8 @@ def unknown_key(path: str, options: Iterable[str] = ()) -> str:
 
     ``options`` names the options of the plug-in that the key's section selects.
     """
+    if path in _EXPONENTS:
+        return "unknown key; to sample the sources by tokens^alpha, set data.temperature to 1/alpha"
     section, _, leaf = path.rpartition(".")
     has_plugin = f"{section}.options" in OPTION_TABLES
     hint = f" (the keys of a plug-in go in [{section}.options])" if has_plugin else ""

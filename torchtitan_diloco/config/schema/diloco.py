@@ -55,6 +55,7 @@ from torchtitan_diloco.config.schema.semi_sync import (
 )
 from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
+from torchtitan_diloco.outer.history.weights import Weight
 from torchtitan_diloco.outer.registry import METHOD, TRANSPORT
 from torchtitan_diloco.outer.slots import MAX_STRETCH
 
@@ -75,10 +76,10 @@ class DataSource:
     ".auto-00000000" follows the tokenizer, `training.seq_len` and this table, so that a change gets its own corpus."""
     name: Annotated[str, ONE_LINE] = ""
     """The source's name in [[stages]], in `status` and in the curves; "" = the last part of `path`."""
-    weight: Annotated[Literal["tokens"] | float, SOURCE_WEIGHT, KEPT] = 1.0
-    """Share of the samples, relative to the other sources; 0 disables the source. If no source has a weight above 0, the
-    default is "tokens": the source's size, divided by the mean size of such sources. Otherwise a new run needs the key
-    in every source."""
+    weight: Annotated[Weight, SOURCE_WEIGHT, KEPT] = 1.0
+    """A number relative to the other sources, of which 0 disables the source; a share of all samples, such as "30%"; or
+    "tokens", which is the source's size divided by the mean size of such sources. The sources without a share divide the
+    rest. If none has a number above 0, the default is "tokens". Otherwise a new run needs the key in every source."""
     prepare_from: str = ""
     """The input from which `data prepare FILE`, or else the first job that needs it, makes `path`: a file, a folder,
     a pattern, "hf://datasets/OWNER/NAME@COMMIT/FILES" or "bundled:kjv"; "" = `path` must exist."""
@@ -133,11 +134,12 @@ class DataConfig:
     """What chooses each sample's source with elastic data. "by_step" gives every source its share. "by_lease" is the order
     of the runs that began with release 1.0.0 or earlier, and starves or overreads sources with small weights."""
     temperature: Annotated[float | None, POSITIVE, Agreed("islands train on one mixture")] = None
-    """Sources without a number as their weight are sampled in proportion to tokens^(1/temperature), so a higher value
-    favors the small ones (docs/guides/data.md#mix-many-languages); absent = in proportion to their tokens."""
+    """Sources whose weight is "tokens" are sampled in proportion to tokens^(1/temperature), so a higher value
+    favors the small ones (docs/guides/data.md#mix-many-languages). A new run needs at least 1; absent = in proportion to
+    their tokens."""
     max_epochs: Annotated[float | None, POSITIVE, Agreed("islands train on one mixture")] = None
-    """The most passes over each source within `training.tokens`. The other sources share the rest in proportion to their
-    weights; absent = no limit."""
+    """The most passes over each source by the end of `training.tokens`, in all stages and with those of a branch's origin
+    (docs/reference/data.md#caps-on-epochs); absent = no limit."""
     shared: Annotated[bool, RunWide(OF_THE_RUN)] = True
     """Whether all islands must hold the same corpora, which is checked when they join; false = each may have its own.
 
@@ -188,8 +190,8 @@ class StageTable:
 
     at_tokens: Annotated[Count, TOKEN_COUNT]
     """The merged tokens at which the stage begins, such as "8T"."""
-    weights: Annotated[dict[str, float] | None, STAGE_WEIGHTS] = None
-    """The weights that change, by the sources' names, such as `{ web = 3, code = 1 }`. The other sources keep theirs."""
+    weights: Annotated[dict[str, Weight] | None, STAGE_WEIGHTS] = None
+    """The weights that change, by the sources' names, such as `{ web = 3, math = "10%" }`. The other sources keep theirs."""
     lr_scale: Annotated[float | None, INNER_LR_SCALE] = None
     """Factor on the configured inner learning rate; absent = unchanged."""
     sync_every: Annotated[int | None, AT_LEAST_1] = None

@@ -8,8 +8,10 @@ from functools import cache
 from operator import attrgetter
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
+from torchtitan_diloco.outer.history.weights import Weight
 from torchtitan_diloco.outer.registry import OPTION_TABLES, is_option
 
 
@@ -17,18 +19,22 @@ from torchtitan_diloco.outer.registry import OPTION_TABLES, is_option
 class Kind:
     """The type of a key. ``optional`` = may be absent (None); TOML itself has no null."""
 
-    base: Literal["bool", "int", "float", "str", "choice", "list", "numbers", "table"]
+    base: Literal["bool", "int", "float", "str", "choice", "list", "weight", "numbers", "table"]
     optional: bool = False
     choices: tuple[str, ...] = ()
     item: "Kind | None" = None
     table: type | None = None
     exponent: bool = False
     """Whether an integer may be written as a float or with a suffix, such as 2.5e12 or "2.5T"."""
+    has_shares: bool = False
+    """Whether a table of numbers may have shares too, such as "30%"."""
 
 
 def kind_of(annotation: Any) -> Kind:
     """Kind of a field annotation of the schema; TypeError for one the loader could not check."""
     origin, args = get_origin(annotation), get_args(annotation)
+    if annotation == Weight:
+        return Kind(base="weight", choices=(BY_TOKENS,))
     if origin in (types.UnionType, typing.Union):
         if get_origin(args[0]) is Literal and type(None) not in args:  # a keyword, or a list or an integer
             return replace(kind_of(args[1]), choices=get_args(args[0]))
@@ -40,8 +46,8 @@ def kind_of(annotation: Any) -> Kind:
         return Kind(base="choice", choices=args)
     if origin is list:
         return Kind(base="list", item=kind_of(args[0]))
-    if annotation == dict[str, float]:
-        return Kind(base="numbers")
+    if annotation in (dict[str, float], dict[str, Weight]):
+        return Kind(base="numbers", has_shares=args[1] == Weight)
     if is_dataclass(annotation) and isinstance(annotation, type):
         return Kind(base="table", table=annotation)
     names: dict[Any, Literal["bool", "int", "float", "str"]] = {

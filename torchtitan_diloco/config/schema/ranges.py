@@ -19,8 +19,8 @@ from torchtitan_diloco.outer.history.amendments import (
     LARGEST_BATCH_SCALE,
     LARGEST_LR_SCALE,
     LR_SCALE,
-    WEIGHTS,
 )
+from torchtitan_diloco.outer.history.weights import is_weight
 from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.util import units
 from torchtitan_diloco.util.units import epoch_seconds
@@ -164,8 +164,8 @@ FUNCTION_NAMES = Range(
 )
 TOKEN_COUNT = Range(lambda v: 1 <= v <= 10**15, "from 1 to 1e15")
 PIPELINE_SCHEDULE = Range(is_schedule, f"one of {', '.join(PIPELINE_SCHEDULES)}", PIPELINE_SCHEDULES)
-SOURCE_WEIGHT = Range(lambda v: isinstance(v, str) or v >= 0, "at least 0")
-STAGE_WEIGHTS = Range(AMENDABLE[WEIGHTS], "from 0 to 1e9")
+SOURCE_WEIGHT = Range(lambda v: v == "tokens" or is_weight(v), "from 0 to 1e15, or a share of at most 100%")
+STAGE_WEIGHTS = Range(lambda v: all(map(is_weight, v.values())), "from 0 to 1e15, or shares of at most 100%")
 STAGE_BATCH_SCALE = Range(AMENDABLE[BATCH_SCALE], f"from 1 to {LARGEST_BATCH_SCALE}")
 INNER_LR_SCALE = Range(AMENDABLE[LR_SCALE], f"greater than 0 and at most {LARGEST_LR_SCALE}")
 GATEWAYS = Range(lambda v: isinstance(v, str) or v >= 1, "at least 1")

@@ -32,7 +32,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.summary.model import ACTIVE, Run
 from torchtitan_diloco.observe.views.states import state_of
-from torchtitan_diloco.outer.history.stages import describe_weights, threshold_of
+from torchtitan_diloco.outer.history.stages import threshold_of
+from torchtitan_diloco.outer.history.weights import describe_weights
 from torchtitan_diloco.outer.samples.assignment import held_streams, stream
 from torchtitan_diloco.outer.samples.leases import is_lease
 from torchtitan_diloco.outer.samples.places import Layout

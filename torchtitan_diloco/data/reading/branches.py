@@ -21,7 +21,7 @@ from torchtitan_diloco.config.branches import (
 )
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import stage_names
+from torchtitan_diloco.config.stages import stage_names, written_plan
 from torchtitan_diloco.data.divided.index import SHARDS, is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.held_out import run_name, split
@@ -36,7 +36,7 @@ from torchtitan_diloco.data.reading.samples import (
     saved_settings,
     spare_sources,
 )
-from torchtitan_diloco.data.reading.source_weights import estimated_weights, plan_of, training_sequences
+from torchtitan_diloco.data.reading.source_weights import estimated_weights, training_sequences
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, shard_size
 from torchtitan_diloco.data.tokens.listing import is_present, is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
@@ -338,7 +338,11 @@ def _inherited(config: RunConfig, point: BranchPoint, sources: Sources) -> Inher
         return Inheritance()
     sections = {"optimizer": asdict(config.optimizer), "data": asdict(config.data)}
     own = BranchSettings.of(
-        sections, config.semi_sync, sources, plan_of(config), inherits_mixture=checkpoint.initial_load_mixture
+        sections,
+        config.semi_sync,
+        sources,
+        written_plan(config),
+        inherits_mixture=checkpoint.initial_load_mixture,
     )
     return inheritance(point, own)
 

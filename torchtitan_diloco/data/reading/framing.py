@@ -12,12 +12,12 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.stages import stage_names
+from torchtitan_diloco.config.stages import stage_names, written_plan
 from torchtitan_diloco.data.corpus import Corpus, Samples, Sequences
 from torchtitan_diloco.data.divided.index import typical_part
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.data.reading.joined import JoinedRows
-from torchtitan_diloco.data.reading.source_weights import estimated_weights, plan_of
+from torchtitan_diloco.data.reading.source_weights import estimated_weights
 from torchtitan_diloco.data.reading.streams import shares_of
 from torchtitan_diloco.data.tokens.formats import TokenFile, listed_documents
 from torchtitan_diloco.data.tokens.listing import reads_token_files
@@ -124,7 +124,7 @@ def framing_warnings(config: RunConfig) -> Iterator[Finding]:
     sources = config.data.sources
     if len(sources) < 2 and not any(map(reads_token_files, sources)):
         return
-    staged = {name for stage in plan_of(config) for name in stage["weights"]}
+    staged = {name for stage in written_plan(config) for name, weight in stage.weights.items() if weight}
     names = stage_names(sources)
     found = {i: each for i, each in framings(config).items() if sources[i].weight or names[i] in staged}
     for number, framing in found.items():

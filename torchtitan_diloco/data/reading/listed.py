@@ -1,11 +1,11 @@
 """Compare the sources in an island's file with those to which its run gives weight."""
 
-import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from torchtitan_diloco.outer.history.amendments import Amendment
 from torchtitan_diloco.outer.history.sources import Added, AddedSource, run_names
+from torchtitan_diloco.outer.history.weights import Weight
 
 GUIDE = "docs/guides/data.md#add-a-source"
 REMEDY = f"give this site the run's file and corpus, and submit it again ({GUIDE})"
@@ -19,8 +19,7 @@ class ListedSource:
         stage_name: Its name in the weights of stages.
         name, sequences: See `AddedSource`. They are "" and 0 if the site has never had the files.
         is_optional: See ``samples.spare_sources``.
-        weight: Its weight in the file, as a number and before any cap.
-        most_tokens: Its cap under ``data.max_epochs``.
+        weight: Its weight in the file before any cap, as a number or a share.
     """
 
     path: str
@@ -29,8 +28,7 @@ class ListedSource:
     sequences: int = 0
     has_files: bool = True
     is_optional: bool = False
-    weight: float = 0.0
-    most_tokens: float = math.inf
+    weight: Weight = 0.0
 
 
 def names_in_run(listed: Sequence[ListedSource], amendments: Iterable[Amendment]) -> dict[str, str]:
@@ -38,7 +36,7 @@ def names_in_run(listed: Sequence[ListedSource], amendments: Iterable[Amendment]
     return {source.stage_name: source.name or source.stage_name for source in listed} | run_names(amendments)
 
 
-def optional_identities(listed: Sequence[ListedSource], weights: Sequence[Mapping[str, float]]) -> Added:
+def optional_identities(listed: Sequence[ListedSource], weights: Sequence[Mapping[str, Weight]]) -> Added:
     """Identify the optional sources that are here, if any of the ``weights`` selects them by either name."""
     weighed = {name for each in weights for name, weight in each.items() if weight}
     return {
@@ -49,7 +47,7 @@ def optional_identities(listed: Sequence[ListedSource], weights: Sequence[Mappin
 
 
 def missing_sources(
-    weights: Mapping[str, float], listed: Sequence[ListedSource], added: Added
+    weights: Mapping[str, Weight], listed: Sequence[ListedSource], added: Added
 ) -> Iterator[str]:
     """Say why the island cannot read each source that has weight. ``weights`` may use either name of a source."""
     by_name = {source.name: source for source in listed}

@@ -1,105 +1,214 @@
-"""The weights of a run that is under way, as they follow from its amendments and from an island's sources."""
+"""The mixture of a run that is under way, as it follows from its amendments and from an island's file."""
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 
+from torchtitan_diloco.data.reading.epoch_cap import EpochCap
 from torchtitan_diloco.data.reading.listed import ListedSource, names_in_run
 from torchtitan_diloco.outer.budget import AgreedBudget
-from torchtitan_diloco.outer.history.amendments import (
-    COMPUTED_WEIGHTS,
-    WEIGHTS,
-    WEIGHTS_SINCE,
-    Amendment,
-    Changes,
+from torchtitan_diloco.outer.history.amendments import COMPUTED_WEIGHTS, Amendment, Changes
+from torchtitan_diloco.outer.history.mixing import Phase, PlannedMixture, Progress, plan_mixture
+from torchtitan_diloco.outer.history.reweighting import Reweighting, reasons_to_plan, reweightings
+from torchtitan_diloco.outer.history.sources import added_sources
+from torchtitan_diloco.outer.history.stages import (
+    Plan,
+    Stage,
+    is_stage,
+    later_stages,
+    plan_in_effect,
+    threshold_of,
+    weights_after,
 )
-from torchtitan_diloco.outer.history.mixing import Caps, Change, resolved
-from torchtitan_diloco.outer.history.stages import Plan, by_run_name, is_stage, later_stages, threshold_of
+from torchtitan_diloco.outer.history.weights import Weight, as_numbers, is_share, with_shares
+from torchtitan_diloco.store.migrations.caps import plan_stage_by_stage
 
 TOLERANCE = 1e-4
 """The relative change of a weight below which the run keeps its mixture."""
 
 
-class RunMixture:
-    """Resolves stages, and asks for the weights that ``data.temperature`` and ``data.max_epochs`` give.
+@dataclass(frozen=True, slots=True)
+class OwnMixture:
+    """What an island's file says about the mixture. Its ``plan`` and ``budget`` count until the run has adopted some.
 
-    Its weights go by the sources' names in stages.
-
-    Args:
-        budget: The budget in the island's file, which counts until the run has adopted one.
+    Attributes:
+        has_computed_weights: Whether the run stores its first weights, because they follow from the sources' sizes.
     """
 
-    def __init__(self, sources: Sequence[ListedSource], agreed: Sequence[Amendment], budget: int) -> None:
+    plan: Plan = field(default_factory=list)
+    sources: Sequence[ListedSource] = ()
+    budget: int = 0
+    cap: EpochCap = field(default_factory=EpochCap)
+    has_computed_weights: bool = False
+
+
+class RunMixture:
+    """Plans the rest of a run with the amendments ``agreed``, and returns the amendments that carry out that plan.
+
+    Inside this class, sources go by their names in stages. Amendments have their names in the run.
+
+    Args:
+        inherited: The merged tokens that a branch has begun with.
+
+    Attributes:
+        plan, later_stages: The run's stages, and those of them that it has yet to adopt.
+        run_names: Each source's name in the run, by its name in stages.
+    """
+
+    def __init__(self, own: OwnMixture, agreed: Sequence[Amendment], inherited: int = 0) -> None:
         self._agreed = agreed
-        self._run_names = names_in_run(sources, agreed)
-        self._stage_names = {name: stage_name for stage_name, name in self._run_names.items()}
-        self._own = {source.stage_name: source.weight for source in sources}
-        limits = {each.stage_name: each.most_tokens for each in sources if each.most_tokens < math.inf}
-        self._caps = Caps(limits, AgreedBudget.of(agreed).tokens or budget)
-        self._weighing = [each for each in agreed if WEIGHTS in each.changes]
+        self.plan = plan_in_effect(agreed, own.plan)
+        self.later_stages = later_stages(self.plan, agreed, inherited)
+        self.run_names = names_in_run(own.sources, agreed)
+        self._own_weights = {source.stage_name: source.weight for source in own.sources}
 
-    def _weights_of(self, amendment: Amendment) -> dict[str, float]:
-        return self._own | by_run_name(amendment.changes[WEIGHTS][1], self._stage_names)
+        sizes = {source.stage_name: source.sequences for source in own.sources}
+        sizes |= {name: identity["sequences"] for name, identity in added_sources(agreed).items()}
+        self._caps = own.cap.caps(sizes, AgreedBudget.of(agreed).tokens or own.budget)
 
-    def _changes(self, merged: int) -> list[Change]:
-        """Return the run's mixtures so far. Weights of `amend` count from ``merged``, until `request` has dated them."""
-        if not self._weighing:
-            return [Change(0, self._caps.apply(self._own))]
-        # A branch takes the weights that it has inherited for those of all its inherited tokens.
-        changes = [Change(0, self._weights_of(self._weighing[0]))]
-        for each in self._weighing:
-            if WEIGHTS_SINCE in each.changes:
-                changes.append(Change(each.changes[WEIGHTS_SINCE][1], self._weights_of(each)))
-        if WEIGHTS_SINCE not in self._weighing[-1].changes:
-            changes.append(Change(max(merged, changes[-1].tokens), self._weights_of(self._weighing[-1])))
-        return changes
+        stage_names = {run_name: stage_name for stage_name, run_name in self.run_names.items()}
+        self._history = {name: each.renamed(stage_names) for name, each in reweightings(agreed).items()}
+        self._latest = next(reversed(self._history.values()), None)
+        self._is_of_release_1_1 = self._latest is not None and self._latest.is_of_release_1_1
 
-    def resolve(self, stages: Plan, merged: int = 0) -> Plan:
-        """Return the ``stages`` with the weights that they get if they are the next ones to begin."""
-        return resolved(stages, self._changes(merged), self._caps, merged)
+    # ---- forecasts ---------------------------------------------------------------------------------------------------
 
-    def forecast(self, plan: Plan, inherited: int) -> Plan:
-        """Return the plan with the weights that its stages have begun with, or will."""
-        found = {
-            each["at_tokens"]: each for each in self.resolve(later_stages(plan, self._agreed, inherited))
-        }
-        in_effect = self._own
-        begun = {}
-        for each in self._agreed:
-            in_effect = self._weights_of(each) if WEIGHTS in each.changes else in_effect
-            if is_stage(each):
-                begun[threshold_of(each.id)] = {name: weight for name, weight in in_effect.items() if weight}
-        return [
-            stage | {"weights": begun[stage["at_tokens"]]}
-            if "listed" in stage and stage["at_tokens"] in begun
-            else found.get(stage["at_tokens"], stage)
-            for stage in plan
-        ]
+    @cached_property
+    def later_weights(self) -> dict[int, Mapping[str, float]]:
+        """The weights that the `later_stages` will begin with, by their ``at_tokens``."""
+        _, *ahead = self._planned(self._latest_date())
+        return {stage.at_tokens: phase.weights for stage, phase in zip(self.later_stages, ahead, strict=True)}
 
-    def dated(self, changes: Changes, merged: int) -> Changes:
-        """Add to a change of the weights the run's ``merged`` tokens, from which the caps count the sources' use."""
-        return (
-            {**changes, WEIGHTS_SINCE: [0, merged]} if self._caps.tokens and WEIGHTS in changes else changes
-        )
+    @cached_property
+    def begun_weights(self) -> dict[int, Mapping[str, float]]:
+        """Likewise for the stages that the run has adopted."""
+        found: dict[int, Mapping[str, float]] = {}
+        in_effect = as_numbers(self._own_weights)
+        for amendment in self._agreed:
+            if amendment.id in self._history:
+                in_effect = self._weights_of(self._history[amendment.id])
+            if is_stage(amendment):
+                found[threshold_of(amendment.id)] = in_effect
+        return found
+
+    def whole_run(self) -> PlannedMixture:
+        """Return the phases that the run has had, and those up to the end of its budget."""
+        date = self._latest_date()
+        past = [phase for phase in self._past() if phase.begin < date]
+        return PlannedMixture(self._start(), past + self._planned(date), self._caps)
+
+    # ---- amendments --------------------------------------------------------------------------------------------------
+
+    def begin_stages(self, merged: int) -> list[tuple[Stage, Reweighting]]:
+        """Return the stages that are due at the run's ``merged`` tokens, each with its weights."""
+        due = [stage for stage in self.later_stages if stage.at_tokens <= merged]
+        if not due:
+            return []
+        _, *ahead = self._planned(merged)
+        return [(stage, self._to_adopt(phase)) for stage, phase in zip(due, ahead, strict=False)]
+
+    def begin_branch(self, origin: Progress) -> tuple[Amendment, ...]:
+        """Return a branch's inherited amendments, with planned weights if it has caps or shares."""
+        wanted = self._wanted()
+        if self._latest is not None:  # the branch has inherited numbers
+            passed = [stage for stage in self.plan if stage not in self.later_stages]
+            wanted = with_shares(as_numbers(wanted), weights_after(self._own_weights, passed))
+        if not (self._caps or (self._latest and self.later_stages and _has_shares(wanted))):
+            return tuple(self._agreed)
+        first, *_ = plan_mixture(wanted, self.later_stages, self._caps, origin)
+        changes = self._to_adopt(first, origin.read if self._caps else None).changes()
+        others = [each for each in self._agreed if each.id not in self._history]
+        return (*others, Amendment(next(iter(self._history), COMPUTED_WEIGHTS), 0, changes))
 
     def request(self, merged: int) -> dict[str, Changes]:
-        """Return, by id, the amendment that stores the first weights, or that keeps later ones within the caps.
+        """Return, by id, the amendment that stores the first weights, or that plans the present ones again.
 
-        Those are weights of `amend`, those that a branch inherits, and those that were planned for a lower budget.
+        That is needed after ``amend --weights``, and after a change of the budget, the stages or the sources.
         """
-        *earlier, latest = self._changes(merged)
-        if not self._weighing:
-            return self._amendment("", latest.weights, 0)
-        if not self._caps.tokens:
+        if self._latest is None:
+            first, *_ = self._planned(0)
+            return {COMPUTED_WEIGHTS: self._to_adopt(first).changes()}
+        # One amendment for each reason, so that islands which plan differently cannot take turns for ever.
+        name = f"{COMPUTED_WEIGHTS}-{reasons_to_plan(self._agreed)}"
+        if not self._caps or name in self._history or not self._is_outdated:
             return {}
-        is_dated = WEIGHTS_SINCE in self._weighing[-1].changes
-        if is_dated and _is_close(latest.weights, self._caps.apply(latest.weights, latest.tokens, earlier)):
-            return {}
-        weights = self._caps.apply(latest.weights, merged, [*earlier, latest])
-        return self._amendment(f"-{len(self._weighing)}-{self._caps.budget}", weights, merged)
+        present, *_ = self._planned(merged)
+        return {name: self._to_adopt(present).changes()}
 
-    def _amendment(self, suffix: str, weights: Mapping[str, float], merged: int) -> dict[str, Changes]:
-        changes = {WEIGHTS: [{}, by_run_name(weights, self._run_names)]}
-        return {f"{COMPUTED_WEIGHTS}{suffix}": self.dated(changes, merged)}
+    @cached_property
+    def _is_outdated(self) -> bool:
+        """Whether the weights in effect have not been planned, or for another budget, stages or sources."""
+        if self._latest is None or self._latest.since is None:
+            return True
+        planned, *_ = self._planned(self._latest.since)
+        return not _is_close(self._weights_of(self._latest), planned.weights)
+
+    def _to_adopt(self, phase: Phase, origin_read: Mapping[str, float] | None = None) -> Reweighting:
+        """Describe a phase with the run's names, and with what later plans need to know of it."""
+        needs_wanted = bool(self._caps or _has_shares(phase.wanted)) and not self._is_of_release_1_1
+        unread = dict.fromkeys(self._own_weights, 0.0)
+        found = Reweighting(
+            weights={**unread, **phase.weights},
+            wanted={**unread, **phase.wanted} if needs_wanted else None,
+            since=phase.begin if self._caps else None,
+            origin_read=origin_read,
+        )
+        return found.renamed(self.run_names)
+
+    # ---- planning ----------------------------------------------------------------------------------------------------
+
+    def _planned(self, merged: int) -> list[Phase]:
+        """Plan the weights in effect and the later stages, from ``merged`` tokens on."""
+        progress = self._start().after(self._past(), max(merged, self._latest_date()))
+        planner = plan_stage_by_stage if self._is_of_release_1_1 else plan_mixture
+        return planner(self._wanted(), self._usable_stages(), self._caps, progress)
+
+    def _wanted(self) -> dict[str, Weight]:
+        """Return the weights in effect before the caps."""
+        return {**self._own_weights, **(self._latest.before_caps if self._latest else {})}
+
+    def _weights_of(self, reweighting: Reweighting) -> dict[str, float]:
+        return {**as_numbers(self._own_weights), **reweighting.weights}
+
+    def _usable_stages(self) -> Plan:
+        """Return the later stages. One that drops all the sources that `amend` has left gets the weights of the file."""
+        stages = []
+        weights = self._wanted()
+        for stage in self.later_stages:
+            usable = stage
+            if not any(stage.applied_to(weights).values()):
+                in_file = weights_after(self._own_weights, self.plan[: self.plan.index(stage) + 1])
+                usable = replace(stage, weights=in_file, keeps_others=False)
+            stages.append(usable)
+            weights = usable.applied_to(weights)
+        return stages
+
+    def _start(self) -> Progress:
+        """Return the progress with which the run began. That of a branch from release 1.1.0 is not recorded."""
+        for each in self._history.values():
+            if each.origin_read is not None and each.since is not None:
+                return Progress(each.since, each.origin_read)
+        return Progress()
+
+    def _past(self) -> list[Phase]:
+        """Return the phases that have begun. Weights of `amend` count only from the plan that follows them."""
+        phases: list[Phase] = []
+        for each in self._history.values():
+            if not phases:
+                phases.append(Phase(self._start().merged, each.before_caps, self._weights_of(each)))
+            elif each.since is not None:
+                begin = max(each.since, phases[-1].begin)
+                phases.append(Phase(begin, each.before_caps, self._weights_of(each)))
+        return phases
+
+    def _latest_date(self) -> int:
+        """Return the merged tokens at which the run has last planned its weights."""
+        return max((each.since or 0 for each in self._history.values()), default=0)
+
+
+def _has_shares(weights: Mapping[str, Weight]) -> bool:
+    return any(map(is_share, weights.values()))
 
 
 def _is_close(one: Mapping[str, float], other: Mapping[str, float]) -> bool:

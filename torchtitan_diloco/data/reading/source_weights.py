@@ -1,22 +1,20 @@
-"""The weights of an island's sources and stages as numbers, which may follow the sources' sizes."""
+"""The weights that an island's file gives its sources before any cap, which may follow the sources' sizes."""
 
 from collections.abc import Sequence
 from contextlib import suppress
 
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS, DataConfig
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.stages import stage_names, written_plan
 from torchtitan_diloco.data.divided.index import is_divided, load_division, typical_part
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.history.mixing import Caps, Change, most_tokens, resolved
-from torchtitan_diloco.outer.history.stages import Plan
+from torchtitan_diloco.outer.history.weights import Weight, as_numbers
 
 
-def weights_of(
+def wanted_weights_of(
     sources: Sequence[DataSource], sequences: Sequence[int], temperature: float | None = None
-) -> list[float]:
-    """Return each source's weight before any cap, given the sizes of the whole corpora, which are equal at all sites.
+) -> list[Weight]:
+    """Return each source's number or share, given the sizes of the whole corpora, which are equal at all sites.
 
     The weights that follow the sizes have a mean of 1, so that they fit beside written and amended ones. A
     ``temperature`` flattens them as in mT5 (Xue et al. 2021, arXiv:2010.11934), whose exponent is its inverse.
@@ -27,20 +25,26 @@ def weights_of(
         sizes = {i: (size / largest) ** (1 / temperature) for i, size in sizes.items()}
     total = sum(sizes.values())
     return [
-        sizes[i] * len(sizes) / total if isinstance(source.weight, str) else source.weight
-        for i, source in enumerate(sources)
+        sizes[i] * len(sizes) / total if i in sizes else source.weight for i, source in enumerate(sources)
     ]
+
+
+def weights_of(
+    sources: Sequence[DataSource], sequences: Sequence[int], temperature: float | None = None
+) -> list[float]:
+    """Return the `wanted_weights_of` as numbers."""
+    wanted = wanted_weights_of(sources, sequences, temperature)
+    return list(as_numbers(dict(enumerate(wanted))).values())
 
 
 def stored_sizes(config: RunConfig) -> list[int]:
-    """Return the `stored_sequences` of each source whose size the weights depend on, and 1 for any other."""
+    """Return the `stored_sequences` of each source that is weighed by its size. All count as 1 if one is unknown."""
     data = config.data
-    return [
-        stored_sequences(source.path, config.training.seq_len)
-        if source.weight == BY_TOKENS or data.max_epochs
-        else 1
+    sizes = [
+        stored_sequences(source.path, config.training.seq_len) if source.weight == BY_TOKENS else 1
         for source in data.sources
     ]
+    return sizes if all(sizes) else [1] * len(sizes)
 
 
 def are_weights_known(data: DataConfig, sequences: Sequence[int]) -> bool:
@@ -51,41 +55,9 @@ def are_weights_known(data: DataConfig, sequences: Sequence[int]) -> bool:
     )
 
 
-def known_weights(config: RunConfig) -> list[float] | None:
-    """Return the weights that a new run would begin with. None if they depend on a corpus that is not on this machine."""
-    return estimated_weights(config) if are_weights_known(config.data, stored_sizes(config)) else None
-
-
 def estimated_weights(config: RunConfig) -> list[float]:
-    """Like `known_weights`, but takes the corpora to be of one size, and to have no cap, if any is unknown."""
-    weights, caps = uncapped_weights(config)
-    return list(caps.apply(weights).values())
-
-
-def uncapped_weights(config: RunConfig) -> tuple[dict[str, float], Caps]:
-    """Return the `estimated_weights` before the caps, and the caps, both by the sources' names in stages."""
-    data = config.data
-    names = stage_names(data.sources)
-    sizes = stored_sizes(config)
-    is_known = are_weights_known(data, sizes)
-    weights = weights_of(data.sources, sizes if is_known else [1] * len(sizes), data.temperature)
-    caps = Caps()
-    if is_known and data.max_epochs:
-        seq_len = config.training.seq_len
-        limits = [
-            most_tokens(training_sequences(size, data.held_out), seq_len, data.max_epochs) for size in sizes
-        ]
-        caps = Caps(dict(zip(names, limits, strict=True)), config.training.tokens or 0)
-    return dict(zip(names, weights, strict=True)), caps
-
-
-def plan_of(config: RunConfig) -> Plan:
-    """Return the stages as islands exchange them, each with all its weights. See `estimated_weights` for unknown sizes."""
-    plan = written_plan(config)
-    if not any("listed" in stage for stage in plan):
-        return plan
-    weights, caps = uncapped_weights(config)
-    return resolved(plan, [Change(0, caps.apply(weights))], caps)
+    """Return the `weights_of` a file's sources. They are taken to be of one size if a corpus is not on this machine."""
+    return weights_of(config.data.sources, stored_sizes(config), config.data.temperature)
 
 
 def held_out_count(size: int, share: float) -> int:

@@ -6,12 +6,12 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.hub_files import HubFiles
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import stage_names
+from torchtitan_diloco.config.stages import stage_names, written_plan
 from torchtitan_diloco.data.preparing.sources import is_dataset_name, named_files
-from torchtitan_diloco.data.reading.source_weights import plan_of
 from torchtitan_diloco.data.site.indexing import local_choice
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import latest_event, read_state
+from torchtitan_diloco.outer.history.stages import weights_after
 from torchtitan_diloco.store.events import MISSING_SOURCE
 from torchtitan_diloco.store.folder import IslandPaths
 
@@ -42,8 +42,10 @@ def due_paths(config: RunConfig) -> set[str]:
         return set(paths)
     budget = latest_event(island.events, lambda event: event["event"] == "budget")
     merged = int(budget["merged"]) if budget else 0
-    begun = [stage for stage in plan_of(config) if stage["at_tokens"] <= merged]
-    weights = begun[-1]["weights"] if begun else {}
-    return {
-        path for path, name in zip(paths, stage_names(config.data.sources), strict=True) if weights.get(name)
-    }
+    begun = [stage for stage in written_plan(config) if stage.at_tokens <= merged]
+    if not begun:
+        return set()
+    names = stage_names(config.data.sources)
+    written = {name: source.weight for name, source in zip(names, config.data.sources, strict=True)}
+    weights = weights_after(written, begun)
+    return {path for path, name in zip(paths, names, strict=True) if weights[name]}

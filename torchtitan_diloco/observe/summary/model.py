@@ -213,7 +213,7 @@ class Stage(Struct, frozen=True, omit_defaults=True):
         at_tokens: The merged tokens at which it is due. Its settings apply about one sync interval later.
         weights: Those above 0, by the sources' names.
         step: The island's last step before it; None until it has begun.
-        listed: See ``outer.history.stages.PlannedStage``.
+        listed: The weights in its table, if it keeps those of the other sources. ``weights`` is then a forecast.
     """
 
     number: int
@@ -223,7 +223,7 @@ class Stage(Struct, frozen=True, omit_defaults=True):
     sync_every: int | None = None
     step: int | None = None
     batch_scale: int | None = None
-    listed: dict[str, float] | None = None
+    listed: dict[str, float | str] | None = None
 
 
 class Summary(Struct):

@@ -13,7 +13,7 @@ from torchtitan_diloco.observe.views.states import advancing, is_finished, runni
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, percent, short_count
 from torchtitan_diloco.observe.views.tokens import RecentMerges
 from torchtitan_diloco.outer.budget import other_budget
-from torchtitan_diloco.outer.history.stages import describe_stage
+from torchtitan_diloco.outer.history.stages import Stage, describe_stage
 from torchtitan_diloco.util.durations import usual_s
 from torchtitan_diloco.util.units import duration
 
@@ -161,11 +161,11 @@ def stage_lines(status: Row) -> Iterator[str]:
     current = status.get("stage")
     later = status.get("next_stage")
     if current:
-        yield f"In stage {current['number']}, which was due {describe_stage(current)}."
+        yield f"In stage {current['number']}, which was due {describe_stage(Stage.from_json(current))}."
     elif later:
         yield f"In stage {later['number'] - 1}."
     if later:
-        yield f"Stage {later['number']} begins {describe_stage(later)}."
+        yield f"Stage {later['number']} begins {describe_stage(Stage.from_json(later))}."
 
 
 def minor_clock(steps: Mapping[int, tuple[float, int]]) -> Iterator[Finding]:

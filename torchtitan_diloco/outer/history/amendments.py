@@ -12,6 +12,7 @@ from itertools import pairwise
 from typing import Any, get_args
 
 from torchtitan_diloco.outer import spec
+from torchtitan_diloco.outer.history.weights import LARGEST_WEIGHT, is_weight
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.samples import assignment
 from torchtitan_diloco.outer.spec import CHAT_ENCODING, IDENTITY, identity_differences, identity_in
@@ -47,7 +48,9 @@ COMPUTED_WEIGHTS = "0-computed-weights"
 """Begins the id of an amendment with the weights that follow from ``data.temperature`` and ``data.max_epochs``. Within a
 slot it sorts first, so that any other change of the weights takes precedence."""
 WEIGHTS_SINCE = "data.sources.weights_since"
-"""Not a setting: [0, the merged tokens at which its weights were requested], in a run with ``data.max_epochs``."""
+WANTED_WEIGHTS = "data.sources.wanted_weights"
+ORIGIN_READ = "data.sources.origin_read"
+"""These three are no settings, but accompany the weights. See ``outer.history.reweighting``."""
 LAST_STEP = "last_step"
 """Not a setting: [the token budget that is spent, the run progress at which the run ends]. See ``outer.budget``."""
 
@@ -63,13 +66,20 @@ def _is_count(value: Any) -> bool:
     return type(value) is int and 0 <= value < 1 << 53
 
 
+def _is_table(value: Any, is_entry: Callable[[Any], bool]) -> bool:
+    return isinstance(value, dict) and all(map(is_entry, value.values()))
+
+
 def _is_stage(value: Any) -> bool:
+    """See ``Stage.from_json``."""
     if not (isinstance(value, dict) and _is_count(value.get("at_tokens")) and value["at_tokens"]):
         return False
-    if not AMENDABLE[WEIGHTS](value.get("listed", {})):
+    if not (_is_table(value.get("listed", {}), is_weight) and _is_table(value.get("weights", {}), is_weight)):
         return False
-    names = value.keys() - {"at_tokens", "listed"}
+    names = value.keys() - {"at_tokens", "listed", "weights"}
     is_valid = all(name in STAGE_SETTINGS and AMENDABLE[STAGE_SETTINGS[name]](value[name]) for name in names)
+    if "listed" in value:
+        return is_valid and bool(value["listed"] or names)
     return is_valid and any(value.get("weights", {}).values())
 
 
@@ -91,14 +101,21 @@ AMENDABLE: dict[str, Callable[[Any], bool]] = {
     MOMENTUM: lambda value: _is_number(value, 0, 1) and value < 1,
     SCHEDULE: lambda value: value in get_args(Shape),
     MIN_LR_FACTOR: lambda value: _is_number(value, 0, 1),
-    WEIGHTS: lambda value: isinstance(value, dict) and all(_is_number(w, 0, 1e9) for w in value.values()),
+    WEIGHTS: lambda value: _is_table(value, lambda weight: _is_number(weight, 0, LARGEST_WEIGHT)),
     TOKENS: _is_count,
     LR_SCALE: lambda value: _is_number(value, 0, LARGEST_LR_SCALE) and value > 0,
     BATCH_SCALE: lambda value: type(value) is int and 1 <= value <= LARGEST_BATCH_SCALE,
     STAGES: _is_plan,
-    SOURCES: lambda value: isinstance(value, dict) and all(map(_is_source, value.values())),
+    SOURCES: lambda value: _is_table(value, _is_source),
 }
 """Amendable setting -> validator of its values."""
+RECORDS: dict[str, Callable[[Any], bool]] = {
+    LAST_STEP: _is_count,
+    WEIGHTS_SINCE: _is_count,
+    WANTED_WEIGHTS: lambda value: _is_table(value, is_weight),
+    ORIGIN_READ: lambda value: _is_table(value, lambda tokens: _is_number(tokens, 0, 1 << 63)),
+}
+"""Likewise for the keys of amendments that are no settings."""
 
 
 def check(changes: Any) -> Changes:
@@ -106,7 +123,7 @@ def check(changes: Any) -> Changes:
     if not isinstance(changes, dict) or not changes:
         raise ValueError(f"{changes!r} changes nothing")
     for key, pair in changes.items():
-        is_valid = _is_count if key in (LAST_STEP, WEIGHTS_SINCE) else AMENDABLE.get(key)
+        is_valid = RECORDS.get(key) or AMENDABLE.get(key)
         if is_valid is None or type(pair) is not list or len(pair) != 2 or not all(map(is_valid, pair)):
             raise ValueError(f"{key} cannot be changed to {pair!r}")
     before, after = changes.get(MOMENTUM, (1, 1))
@@ -124,6 +141,10 @@ class Amendment:
     id: str
     slot: int
     changes: Changes
+
+    def new_value(self, key: str, default: Any = None) -> Any:
+        """Return the value that it gives a setting, or the ``default`` if it does not change that."""
+        return self.changes[key][1] if key in self.changes else default
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
@@ -167,8 +188,7 @@ def amended(amendments: Iterable[Amendment]) -> set[str]:
         TOKENS,
         STAGES,
         SOURCES,
-        LAST_STEP,
-        WEIGHTS_SINCE,
+        *RECORDS,
     }
 
 

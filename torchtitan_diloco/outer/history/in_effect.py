@@ -25,16 +25,20 @@ from torchtitan_diloco.outer.history.amendments import (
     at,
     check,
 )
+from torchtitan_diloco.outer.history.reweighting import reweightings
 from torchtitan_diloco.outer.history.sources import run_names
 from torchtitan_diloco.outer.history.stages import (
     by_run_name,
     describe_plan,
     is_stage,
     latest_stages,
+    plan_from_json,
     plan_in_effect,
+    plan_to_json,
     require_kept,
     threshold_of,
 )
+from torchtitan_diloco.outer.history.weights import Weight
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
 NOT_CONFIGURED: dict[str, Any] = {WEIGHTS: {}, LR_SCALE: 1.0, BATCH_SCALE: 1}
@@ -62,7 +66,7 @@ def describe_request(request: Request) -> str:
 
 def describe_value(key: str, value: Any) -> str:
     if key == STAGES:
-        return describe_plan(value)
+        return describe_plan(plan_from_json(value))
     if key == SOURCES:
         return (
             ", ".join(f"{name} ({each['sequences']:,} sequences)" for name, each in value.items()) or "none"
@@ -89,6 +93,12 @@ def settings_in_effect(
     if STAGES in configured:
         values[STAGES] = plan_in_effect(amendments, configured[STAGES])
     return values
+
+
+def wanted_weights(amendments: Sequence[Amendment]) -> Mapping[str, Weight]:
+    """Return the latest adopted weights before any cap, by the sources' names in the run."""
+    latest = next(reversed(reweightings(amendments).values()), None)
+    return by_run_name(latest.before_caps, run_names(amendments)) if latest else {}
 
 
 def mixture_at(amendments: Iterable[Amendment], slot: int) -> str:
@@ -195,6 +205,8 @@ def changes_of(
     unset: dict[str, Any] = {TOKENS: 0, STAGES: [], SOURCES: {}}  # until the run adopts them
     in_file = {key: configured(key) for key in (wanted.keys() & AMENDABLE.keys()) - {*unset, *NOT_CONFIGURED}}
     before = settings_in_effect(in_file | unset, agreed, slot)
+    plan = before[STAGES]
+    before[STAGES] = plan_to_json(plan)
     pairs = {}
     for key, value in wanted.items():
         if key == WEIGHTS and isinstance(value, list):
@@ -209,9 +221,9 @@ def changes_of(
         raise ValueError(f"{STAGES}: only a run that has a token budget can have stages")
     # The user was told that the run has the plan of a lost history, so this one takes it even if it is further on.
     if STAGES in pairs and IN_STAGE not in request:
-        for index, stage in enumerate(before[STAGES]):
-            if stage["at_tokens"] <= merged:  # another island may be requesting it
-                require_kept(stage, index, wanted[STAGES])
+        for index, stage in enumerate(plan):
+            if stage.at_tokens <= merged:  # another island may be requesting it
+                require_kept(stage, index, plan_from_json(wanted[STAGES]))
     require_exchange(pairs, slot, clock, overlap, steps)
     return pairs
 

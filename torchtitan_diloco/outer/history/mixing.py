@@ -1,101 +1,107 @@
-"""Resolve the weights of a run's stages: apply the ones that a stage lists, and keep each source within its epochs."""
+"""Plan a run's mixture: apply its stages to the weights, and keep each source within its epochs.
+
+The job, ``validate``, ``plan`` and ``branch`` all call `plan_mixture`. Its sources go by their names in stages.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import NamedTuple
 
-from torchtitan_diloco.outer.history.stages import Plan
-
-Weights = Mapping[str, float]
-
-SPARE_SHARE = 0.02
-"""The part of a source's epochs that the plan leaves unused, because a run ends a little after its budget."""
-SPARE_SAMPLES = 8
-"""Likewise, because each island reads a source only within a few samples of its share in each stage."""
-
-
-class Change(NamedTuple):
-    """The ``weights`` that a run reads by from ``tokens`` merged tokens on."""
-
-    tokens: int
-    weights: Weights
-
-
-def most_tokens(sequences: int, seq_len: int, epochs: float | None) -> float:
-    """Return the tokens that a run may plan to read of a source with this many training ``sequences``."""
-    if epochs is None or not sequences:
-        return math.inf
-    samples = epochs * sequences
-    return seq_len * max(samples / 2, (1 - SPARE_SHARE) * samples - SPARE_SAMPLES)
+from torchtitan_diloco.outer.history.stages import Stage
+from torchtitan_diloco.outer.history.weights import Weight, as_numbers, fractions
 
 
 @dataclass(frozen=True, slots=True)
 class Caps:
-    """The `most_tokens` of each source, for a run of ``budget`` tokens. Any other source has no limit."""
+    """The most ``tokens`` that a run of ``budget`` tokens may read of each source. Any other source has no limit."""
 
-    tokens: Weights = field(default_factory=dict)
+    tokens: Mapping[str, float] = field(default_factory=dict)
     budget: int = 0
 
-    def apply(self, weights: Weights, begin: int = 0, earlier: Sequence[Change] = ()) -> dict[str, float]:
-        """Lower the weights that would pass a cap if they held from ``begin`` to the end, and raise the others in proportion.
-
-        The sum of the weights stays the same. With equal weights, this is UniMax (Chung et al. 2023, arXiv:2304.09151).
-        If the sources cannot fill the budget, each gets a share by its size, so that all pass their caps alike.
-        """
-        total = sum(weights.values())
-        if not (self.tokens and total and begin < self.budget):
-            return dict(weights)
-        used = _tokens_read(earlier, begin)
-        limits = {name: self.tokens.get(name, math.inf) for name, weight in weights.items() if weight}
-        highest = {
-            name: total * max(0.0, limit - used.get(name, 0.0)) / (self.budget - begin)
-            for name, limit in limits.items()
-        }
-        if all(weights[name] <= highest[name] for name in highest):
-            return dict(weights)
-        if sum(highest.values()) < total:
-            size = sum(limits.values())
-            return {name: total * limits.get(name, 0.0) / size for name in weights}
-        return {**weights, **_filled(weights, highest)}
+    def __bool__(self) -> bool:
+        return bool(self.tokens and self.budget)
 
 
-def _filled(weights: Weights, highest: Weights) -> dict[str, float]:
-    """Divide the sum of the weights in proportion to them, and give no source more than its ``highest``."""
-    order = sorted(highest, key=lambda name: (highest[name] / weights[name], name))
-    left = sum(weights.values())
-    found = {}
-    for index, name in enumerate(order):
-        waiting = math.fsum(weights[other] for other in order[index:])
-        found[name] = max(0.0, min(highest[name], left * weights[name] / waiting))
-        left -= found[name]
-    return found
+@dataclass(frozen=True, slots=True)
+class Phase:
+    """The part of a run from ``begin`` merged tokens to the next phase.
+
+    Attributes:
+        wanted: The weights that the user has asked for.
+        weights: The numbers that the run reads by, which are those after the caps.
+    """
+
+    begin: int
+    wanted: Mapping[str, Weight]
+    weights: Mapping[str, float]
+
+    @classmethod
+    def uncapped(cls, begin: int, wanted: Mapping[str, Weight]) -> "Phase":
+        return cls(begin, wanted, as_numbers(wanted))
 
 
-def _tokens_read(changes: Sequence[Change], end: int) -> dict[str, float]:
-    """Return the tokens of each source among the run's first ``end``."""
-    used: dict[str, float] = {}
-    for change, following in pairwise([*changes, Change(end, {})]):
-        tokens = max(0, min(end, following.tokens) - change.tokens)
-        total = sum(change.weights.values()) or 1.0
-        for name, weight in change.weights.items():
-            used[name] = used.get(name, 0.0) + tokens * weight / total
-    return used
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """A run's ``merged`` tokens, and the tokens that it has ``read`` of each source. Both include a branch's origin."""
+
+    merged: int = 0
+    read: Mapping[str, float] = field(default_factory=dict)
+
+    def after(self, phases: Sequence[Phase], end: int) -> "Progress":
+        """Return the progress at ``end`` merged tokens, if the run reads by the ``phases`` from here on."""
+        read = dict(self.read)
+        for phase, tokens in zip(phases, lengths(phases, end), strict=True):
+            for name, fraction in fractions(phase.weights).items():
+                read[name] = read.get(name, 0.0) + tokens * fraction
+        return Progress(max(self.merged, end), read)
 
 
-def resolved(stages: Plan, earlier: Sequence[Change], caps: Caps, merged: int = 0) -> Plan:
-    """Return the stages with all their ``weights``. They follow the ``earlier`` changes, and ``merged`` tokens."""
-    changes = list(earlier)
-    plan = []
+@dataclass(frozen=True, slots=True)
+class PlannedMixture:
+    """The ``phases`` of a whole run, which begins at ``start``."""
+
+    start: Progress
+    phases: Sequence[Phase]
+    caps: Caps
+
+
+def lengths(phases: Sequence[Phase], end: int) -> list[int]:
+    """Return the tokens of each phase before ``end`` merged tokens."""
+    bounds = [*(min(phase.begin, end) for phase in phases), end]
+    return [last - first for first, last in pairwise(bounds)]
+
+
+def plan_mixture(
+    weights: Mapping[str, Weight], stages: Sequence[Stage], caps: Caps, progress: Progress
+) -> list[Phase]:
+    """Return the phase that begins with ``weights`` at the run's ``progress``, and one for each of the later ``stages``.
+
+    If no source would pass its cap by the end of the budget, all weights stay as they are. Otherwise see `capping`.
+    """
+    phases = [Phase.uncapped(progress.merged, weights)]
     for stage in stages:
-        begin = max(stage["at_tokens"], merged, changes[-1].tokens)
-        weights = stage["weights"]
-        if (listed := stage.get("listed")) is not None:
-            weights = {**changes[-1].weights, **listed}
-            # `amend --weights` may have left only the sources that this stage drops.
-            weights = weights if any(weights.values()) else stage["weights"]
-            weights = caps.apply(weights, begin, changes) if listed else weights
-        changes.append(Change(begin, weights))
-        plan.append(stage | {"weights": {name: weight for name, weight in weights.items() if weight}})
-    return plan
+        before = phases[-1]
+        phases.append(Phase.uncapped(max(stage.at_tokens, before.begin), stage.applied_to(before.wanted)))
+    if not (caps and _passes_a_cap(phases, caps, progress)):
+        return phases
+    from torchtitan_diloco.outer.history.capping import within_caps  # slow: imports NumPy
+
+    capped, is_feasible = within_caps(
+        [phase.wanted for phase in phases], lengths(phases, caps.budget), caps.tokens, progress.read
+    )
+    phases = [Phase(phase.begin, phase.wanted, own) for phase, own in zip(phases, capped, strict=True)]
+    # A job plans again at each stage that sets weights. That gives the same plan, unless this one is a compromise.
+    following = next((number for number, stage in enumerate(stages, 1) if stage.weights), None)
+    if is_feasible or following is None:
+        return phases
+    settled = phases[:following]
+    reached = progress.after(settled, phases[following].begin)
+    return settled + plan_mixture(phases[following].wanted, stages[following:], caps, reached)
+
+
+def _passes_a_cap(phases: Sequence[Phase], caps: Caps, progress: Progress) -> bool:
+    """A source that is beyond its cap already counts only if a phase gives it weight."""
+    read = progress.after(phases, caps.budget).read
+    names = {name for phase in phases for name, weight in phase.weights.items() if weight}
+    return any(read[name] > caps.tokens.get(name, math.inf) for name in names)

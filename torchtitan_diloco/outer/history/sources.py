@@ -6,7 +6,7 @@ lacks the files too, from the first island that has them.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypedDict
+from typing import TypedDict
 
 from torchtitan_diloco.outer.history.amendments import (
     COMPUTED_WEIGHTS,
@@ -36,19 +36,15 @@ def added_sources(amendments: Iterable[Amendment]) -> dict[str, AddedSource]:
     added: dict[str, AddedSource] = {}
     weighed: set[str] = set()
     for amendment in amendments:
-        for source, identity in _new_value(amendment, SOURCES).items():
+        for source, identity in amendment.new_value(SOURCES, {}).items():
             is_read = source in added and not weighed.isdisjoint((source, added[source]["name"]))
             is_late = source in added and amendment.id.startswith(FOUND_SOURCE)
             if not (is_read or is_late):
                 added[source] = identity
-        weights = _new_value(amendment, WEIGHTS)
+        weights = amendment.new_value(WEIGHTS, {})
         if isinstance(weights, dict):  # those of a pending request are a list
             weighed.update(name for name, weight in weights.items() if weight)
     return added
-
-
-def _new_value(amendment: Amendment, key: str) -> Any:
-    return amendment.changes[key][1] if key in amendment.changes else {}
 
 
 def run_names(amendments: Iterable[Amendment]) -> dict[str, str]:
@@ -70,5 +66,5 @@ def exemptions(amendments: Sequence[Amendment]) -> set[str]:
     """Return what islands do not compare: the ``amended`` settings, and the names of the sources in amended weights."""
     names = run_names(amendments)
     chosen = (each for each in amendments if not each.id.startswith(COMPUTED_WEIGHTS))
-    weighed = (by_run_name(_new_value(amendment, WEIGHTS), names) for amendment in chosen)
+    weighed = (by_run_name(amendment.new_value(WEIGHTS, {}), names) for amendment in chosen)
     return amended(amendments).union(*weighed)

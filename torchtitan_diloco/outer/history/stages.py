@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any, NotRequired, TypedDict
+from typing import Any
 
 from torchtitan_diloco.outer.history.amendments import (
     FILE_PLAN,
@@ -20,45 +20,83 @@ from torchtitan_diloco.outer.history.amendments import (
     Amendment,
     Changes,
 )
+from torchtitan_diloco.outer.history.weights import (
+    Weight,
+    describe_weight,
+    describe_weights,
+    fractions,
+    weighed,
+)
 
 _STAGE_ID = re.compile(r"stage-([0-9]{16})-")
 """A stage's id sorts after the requests of ``amend`` within a slot."""
-NAMED_SOURCES = 8
-"""The most sources that the description of a mixture names."""
-OTHER_KEYS = tuple(name for name in STAGE_SETTINGS if name != "weights")
+_OTHER_KEYS = tuple(name for name in STAGE_SETTINGS if name != "weights")
 
 
-class PlannedStage(TypedDict):
-    """One stage of a plan.
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """One stage of a plan, as its table describes it. A setting of None stays as it is.
 
     Attributes:
-        weights: Those above 0, by the sources' names in the file.
-        listed: The weights in the stage's table, if it leaves any source as it is, or if caps apply. ``weights`` is then
-            a forecast, because the stage changes whatever weights the run has when it begins.
+        weights: By the sources' names in the file.
+        keeps_others: Whether a source that ``weights`` lacks keeps the weight that it has then. Otherwise it gets 0.
     """
 
     at_tokens: int
-    weights: dict[str, float]
-    lr_scale: NotRequired[float]
-    sync_every: NotRequired[int]
-    batch_scale: NotRequired[int]
-    listed: NotRequired[dict[str, float]]
+    weights: Mapping[str, Weight]
+    keeps_others: bool = False
+    lr_scale: float | None = None
+    sync_every: int | None = None
+    batch_scale: int | None = None
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> "Stage":
+        """Parse the result of `to_json`, or a stage in an event. Beside "listed", "weights" is only a forecast."""
+        listed = data.get("listed")
+        weights = data["weights"] if listed is None else listed
+        return cls(
+            data["at_tokens"], weights, listed is not None, **{key: data.get(key) for key in _OTHER_KEYS}
+        )
+
+    def to_json(self) -> dict[str, Any]:
+        key = "listed" if self.keeps_others else "weights"
+        return {"at_tokens": self.at_tokens, key: dict(self.weights), **self.other_settings}
+
+    @property
+    def other_settings(self) -> dict[str, Any]:
+        """What it sets apart from the weights, by the keys of its table."""
+        return {key: value for key in _OTHER_KEYS if (value := getattr(self, key)) is not None}
+
+    def applied_to(self, weights: Mapping[str, Weight]) -> dict[str, Weight]:
+        """Return the weights during this stage, given those before it."""
+        others = weights if self.keeps_others else dict.fromkeys(weights, 0.0)
+        return {**others, **self.weights}
 
 
-Plan = list[PlannedStage]
+Plan = list[Stage]
 
 
-def as_written(plan: Plan) -> Plan:
-    """Return the stages without forecasts, which depend on the budget and on the machine. Plans are compared in this form."""
-    return [stage | {"weights": {}} if "listed" in stage else stage for stage in plan]
+def plan_from_json(stages: Iterable[Mapping[str, Any]]) -> Plan:
+    return list(map(Stage.from_json, stages))
+
+
+def plan_to_json(plan: Plan) -> list[dict[str, Any]]:
+    return [stage.to_json() for stage in plan]
+
+
+def weights_after(weights: Mapping[str, Weight], stages: Iterable[Stage]) -> dict[str, Weight]:
+    """Return the weights during the last of the ``stages``, given those before the first."""
+    for stage in stages:
+        weights = stage.applied_to(weights)
+    return dict(weights)
 
 
 def plan_in_effect(amendments: Iterable[Amendment], configured: Plan) -> Plan:
     """Return the latest plan of ``amend``, or else the one that the run has from a file, or else the ``configured``."""
-    plans = {each.id: each.changes[STAGES][1] for each in amendments if STAGES in each.changes}
-    from_file = plans.pop(FILE_PLAN, configured)
-    plan: Plan = next(reversed(plans.values()), from_file)
-    return plan
+    plans = {each.id: each.new_value(STAGES) for each in amendments if STAGES in each.changes}
+    from_file = plans.pop(FILE_PLAN, None)
+    adopted = next(reversed(plans.values()), from_file)
+    return configured if adopted is None else plan_from_json(adopted)
 
 
 def has_plan(amendments: Iterable[Amendment]) -> bool:
@@ -67,10 +105,12 @@ def has_plan(amendments: Iterable[Amendment]) -> bool:
 
 def plan_request(amendments: Iterable[Amendment], configured: Plan) -> dict[str, Changes]:
     """Return the amendment that gives the ``configured`` plan to a run without one, by id."""
-    return {FILE_PLAN: {STAGES: [[], configured]}} if configured and not has_plan(amendments) else {}
+    if not configured or has_plan(amendments):
+        return {}
+    return {FILE_PLAN: {STAGES: [[], plan_to_json(configured)]}}
 
 
-def require_kept(begun: PlannedStage, index: int, plan: Plan) -> None:
+def require_kept(begun: Stage, index: int, plan: Plan) -> None:
     """Raise ValueError unless a new plan has a stage that has ``begun`` at the same ``index``."""
     if not any(_has_same_table(begun, stage) for stage in plan[index : index + 1]):
         raise ValueError(
@@ -79,24 +119,22 @@ def require_kept(begun: PlannedStage, index: int, plan: Plan) -> None:
         )
 
 
-def _has_same_table(one: PlannedStage, other: PlannedStage) -> bool:
-    """A stage gains or loses ``listed`` without an edit, as when the file retires the only source that it omits."""
-    if "listed" in one and "listed" in other and one["listed"] != other["listed"]:
-        return False
+def _has_same_table(one: Stage, other: Stage) -> bool:
+    """``keeps_others`` can change without an edit, as when the file retires the only source that the stage omits."""
+    if one.keeps_others and other.keeps_others:
+        return one == other
     return _table(one) == _table(other)
 
 
-def _table(stage: PlannedStage) -> PlannedStage:
+def _table(stage: Stage) -> dict[str, Any]:
     """Return what the stage's table says, apart from weights of 0."""
-    table = stage.copy()
-    weights = table.pop("listed", stage["weights"])
-    return table | {"weights": {name: weight for name, weight in weights.items() if weight}}
+    return {"at_tokens": stage.at_tokens, "weights": weighed(stage.weights), **stage.other_settings}
 
 
-def stage_id(stage: PlannedStage) -> str:
+def stage_id(stage: Stage) -> str:
     """Return the id of a stage's amendment. A stage that a new plan changes just as it begins gets another."""
     content = hashlib.sha256(json.dumps(_table(stage), sort_keys=True).encode()).hexdigest()[:8]
-    return f"stage-{stage['at_tokens']:016d}-{content}"
+    return f"stage-{stage.at_tokens:016d}-{content}"
 
 
 def threshold_of(name: str) -> int:
@@ -121,27 +159,21 @@ def due_stages(plan: Plan, amendments: Sequence[Amendment], merged: int, inherit
     """
     adopted = {each.id for each in amendments}
     first = max([inherited + 1, *latest_stages(amendments).values()])
-    return [
-        stage for stage in plan if first <= stage["at_tokens"] <= merged and stage_id(stage) not in adopted
-    ]
+    return [stage for stage in plan if first <= stage.at_tokens <= merged and stage_id(stage) not in adopted]
 
 
 def later_stages(plan: Plan, amendments: Sequence[Amendment], inherited: int = 0) -> Plan:
     """Return the stages that the run has yet to adopt. See `due_stages`."""
-    return due_stages(plan, amendments, plan[-1]["at_tokens"], inherited) if plan else []
+    return due_stages(plan, amendments, plan[-1].at_tokens, inherited) if plan else []
 
 
-def stage_request(stage: PlannedStage, sources: Mapping[str, str]) -> dict[str, Any]:
-    """Return the settings of a stage. ``sources`` maps the names in an island's file to those in the run."""
-    given: Mapping[str, Any] = stage
-    request = {setting: given[name] for name, setting in STAGE_SETTINGS.items() if name in given}
-    request[WEIGHTS] = dict.fromkeys(sources.values(), 0.0) | by_run_name(stage["weights"], sources)
-    if stage.get("listed") == {} and len(request) > 1:  # it changes only other settings
-        del request[WEIGHTS]
-    return request
+def stage_request(stage: Stage, weights: Mapping[str, float]) -> dict[str, Any]:
+    """Return the settings of a stage. ``weights`` are all those that it begins with, by the sources' names in the run."""
+    request = {STAGE_SETTINGS[key]: value for key, value in stage.other_settings.items()}
+    return request | {WEIGHTS: dict(weights)} if stage.weights or not request else request
 
 
-def by_run_name(weights: Mapping[str, float], sources: Mapping[str, str]) -> dict[str, float]:
+def by_run_name[Value](weights: Mapping[str, Value], sources: Mapping[str, str]) -> dict[str, Value]:
     """Rename the ``sources`` among the weights. Another source keeps its name, which an island that has it translates."""
     return {sources.get(name, name): weight for name, weight in weights.items()}
 
@@ -156,18 +188,13 @@ class Mixture:
     batch_scale: int = 1
 
 
-def mixtures(plan: Plan, weights: Mapping[str, float], begin: int, end: int) -> list[Mixture]:
-    """Divide the tokens from ``begin``, where the ``weights`` apply, to ``end`` among the stages that lie between."""
-    ahead = [stage for stage in plan if begin < stage["at_tokens"] < end]
-    bounds = pairwise([begin, *(stage["at_tokens"] for stage in ahead), end])
+def mixtures(plan: Plan, weights: Mapping[int, Mapping[str, float]], end: int) -> list[Mixture]:
+    """Divide a run up to ``end`` tokens. ``weights`` has those of each part by its first token, in rising order."""
+    first, *later = weights
     found = []
-    for (first, last), given in zip(bounds, [weights, *(stage["weights"] for stage in ahead)], strict=True):
-        total = sum(given.values()) or 1.0
-        shares = {name: weight / total for name, weight in given.items()}
-        scales = [
-            each["batch_scale"] for each in plan if "batch_scale" in each and each["at_tokens"] <= first
-        ]
-        found.append(Mixture(first, last, shares, scales[-1] if scales else 1))
+    for begin, last in pairwise([first, *(tokens for tokens in later if tokens < end), end]):
+        scales = [stage.batch_scale for stage in plan if stage.batch_scale and stage.at_tokens <= begin]
+        found.append(Mixture(begin, last, fractions(weights[begin]), scales[-1] if scales else 1))
     return found
 
 
@@ -179,23 +206,12 @@ def mean_share(parts: Sequence[Mixture], source: str) -> float:
     return tokens / (parts[-1].end - parts[0].begin)
 
 
-def describe_weights(weights: Mapping[str, float]) -> str:
-    """Format weights as shares, such as "web 75%, code 25%". Of many sources, it names the largest."""
-    total = sum(weights.values()) or 1.0
-    shares = list(weights.items())
-    if len(shares) > NAMED_SOURCES:
-        shares.sort(key=lambda pair: -pair[1])
-        rest = shares[NAMED_SOURCES - 1 :]
-        shares[NAMED_SOURCES - 1 :] = [(f"{len(rest)} other sources", sum(weight for _, weight in rest))]
-    return ", ".join(f"{name} {100 * weight / total:.3g}%" for name, weight in shares)
-
-
-def describe_stage(stage: PlannedStage) -> str:
-    others = [f"{name} = {value}" for name, value in stage.items() if name in OTHER_KEYS]
-    weights = [describe_weights(stage["weights"])]
-    if "listed" in stage:
-        weights = [f"{name} = {weight:g}" for name, weight in stage["listed"].items()]
-    return f"at {stage['at_tokens']:,} tokens ({', '.join([*weights, *others])})"
+def describe_stage(stage: Stage) -> str:
+    weights = [describe_weights(stage.weights)]
+    if stage.keeps_others:
+        weights = [f"{name} = {describe_weight(weight)}" for name, weight in stage.weights.items()]
+    others = [f"{key} = {value}" for key, value in stage.other_settings.items()]
+    return f"at {stage.at_tokens:,} tokens ({', '.join([*weights, *others])})"
 
 
 def describe_plan(plan: Plan) -> str:

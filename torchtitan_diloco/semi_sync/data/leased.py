@@ -3,7 +3,6 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol, cast
 
-from torchtitan_diloco.data.reading.listed import names_in_run
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.reading.walk import LeaseWalk, Spans
 from torchtitan_diloco.errors import UserError
@@ -13,11 +12,9 @@ from torchtitan_diloco.outer.history.amendments import WEIGHTS
 from torchtitan_diloco.outer.history.stages import (
     Mixture,
     by_run_name,
-    due_stages,
     is_stage,
     mean_share,
     mixtures,
-    plan_in_effect,
 )
 from torchtitan_diloco.outer.samples.leases import FULL, Pool, parse_name
 from torchtitan_diloco.outer.samples.places import Block
@@ -25,6 +22,7 @@ from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.data.assignment import HEALED, DataAssignment, DataMove, SampleFeed, Sharing
 from torchtitan_diloco.semi_sync.data.lease_holder import LeaseHolder
+from torchtitan_diloco.semi_sync.live_config import LiveConfig
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.tape import has_bounded_leases
 
@@ -272,7 +270,7 @@ class LeasedData(DataAssignment):
 
     is_leased = True
 
-    def __init__(self, setup: Setup, fragments: int) -> None:
+    def __init__(self, setup: Setup, fragments: int, live_config: LiveConfig) -> None:
         config = setup.config
         feed = cast(LeaseFeed, setup.feed)
         if not hasattr(feed, "leases") or not feed.holds():
@@ -296,8 +294,7 @@ class LeasedData(DataAssignment):
         self._trains_during_slots = hub_clock or config.overlap > 0
         paths = {name: about["path"] for name, about in feed.describe()["sources"].items()}
         self._watch = ShareWatch(self._walk.sources, paths, setup.trace)
-        self._stages = setup.stages
-        self._listed = setup.sources
+        self._live_config = live_config
         tape = config.decoupled.replay
         self.has_bounded_leases = not tape or has_bounded_leases(tape, setup.island)
         self._stops: dict[str, int] = {}
@@ -453,18 +450,16 @@ class LeasedData(DataAssignment):
 
     def _ahead(self, outer: OuterState) -> list[Mixture]:
         """Return the mixtures of the rest of the run, by the run's names of the sources."""
-        names = names_in_run(self._listed, outer.amendments)
-        stages = plan_in_effect(outer.amendments, self._stages)
-        plan = [each | {"weights": by_run_name(each["weights"], names)} for each in stages]
-        budget = AgreedBudget.of(outer.amendments).tokens
+        mixture = self._live_config.mixture(outer.amendments, outer.inherited_tokens)
+        merged = outer.merged_tokens
         # The island reads by a stage's weights only some slots after its threshold.
-        weights = self._walk.shares()
+        weights = {merged: self._walk.shares()}
         changed = [each for each in outer.amendments if WEIGHTS in each.changes]
         if changed and is_stage(changed[-1]):
-            weights = by_run_name(changed[-1].changes[WEIGHTS][1], names)
-        for stage in due_stages(stages, outer.amendments, outer.merged_tokens, outer.inherited_tokens):
-            weights = by_run_name(stage["weights"], names)
-        return mixtures(plan, weights, outer.merged_tokens, budget)
+            weights[merged] = by_run_name(changed[-1].new_value(WEIGHTS), mixture.run_names)
+        for at_tokens, later in mixture.later_weights.items():
+            weights[max(merged, at_tokens)] = by_run_name(later, mixture.run_names)
+        return mixtures(mixture.plan, weights, AgreedBudget.of(outer.amendments).tokens)
 
     def _bound_term(self, outer: OuterState, fragment: int, per_interval: int) -> int:
         """Choose the term of the next request, for an island that reads ``per_interval`` samples in a sync interval."""

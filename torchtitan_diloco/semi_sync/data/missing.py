@@ -38,11 +38,9 @@ class SourceWatch:
             self._report(message)
             self._setup.drain.request(message, MISSING_SOURCE)
             return
-        for stage in self._live_config.later_stages(inherited):
-            if missing := self._missing(stage["weights"]):
-                self._report(
-                    f"it will stop at the stage at {stage['at_tokens']:,} tokens: {missing}; {REMEDY}"
-                )
+        for at_tokens, later in self._live_config.later_weights(inherited).items():
+            if missing := self._missing(later):
+                self._report(f"it will stop at the stage at {at_tokens:,} tokens: {missing}; {REMEDY}")
                 return
         self._report("")
         self._passed = None if missing else seen

@@ -19,8 +19,11 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec, fingerprint, from_layout, layout_of
 from torchtitan_diloco.outer.gossip import blocks_of
 from torchtitan_diloco.outer.history.amendments import SYNC_EVERY, Amendment
-from torchtitan_diloco.outer.history.in_effect import require_exchange
+from torchtitan_diloco.outer.history.in_effect import INHERITED, require_exchange
+from torchtitan_diloco.outer.history.mixing import Progress
+from torchtitan_diloco.outer.history.weights import as_numbers
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
+from torchtitan_diloco.semi_sync.data.budget import tokens_before
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.store.branch_point import RECORD, SETTING, BranchPoint, Stored
@@ -62,6 +65,8 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
                 warnings += point.cooldown_warnings(_own_settings(checkpoints, setup).lr)
             if checkpoints.inherits_amendments and (point.amended() or setup.stages):
                 warnings += _inherit_amendments(checkpoints, point, method, setup, step)
+            if isinstance(method, OuterLoop) and isinstance(setup.feed, CorpusDataLoader):
+                _plan_first_weights(method, setup, setup.feed.origin, step)
         if DATALOADER not in checkpoints.exclude_from_loading:
             warnings += _seek(point, method, setup, keep=wanted(DATALOADER))
     if checkpoints.changes_optimizer and isinstance(method, OuterLoop):
@@ -105,16 +110,26 @@ def _inherit_amendments(
                     f"length, so it uses {pair[0]}"
                 )
                 continue
-        method.inherited_amendments += (Amendment(f"inherited-{key}", slot, {key: pair}),)
+        method.inherited_amendments += (Amendment(f"{INHERITED}{key}", slot, {key: pair}),)
     return inherited.warnings
+
+
+def _plan_first_weights(method: OuterLoop, setup: Setup, origin: Progress, progress: int) -> None:
+    """Replace the inherited weights by planned ones, so that the caps count from what the ``origin`` has read."""
+    merged = method.inherited_tokens or tokens_before(progress, setup.steps, setup.tokens or 0)
+    mixture = method.loop.live_config.mixture(method.inherited_amendments, merged)
+    method.inherited_amendments = setup.group.broadcast(mixture.begin_branch(replace(origin, merged=merged)))
 
 
 def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
     sources = {}
     if isinstance(feed := setup.feed, CorpusDataLoader):
         order = _order_of(feed)
+        weights = as_numbers({listed.path: listed.weight for listed in feed.listed()})  # before any cap
         for source, table in zip(feed.sources, feed.tables, strict=True):
-            sources[source.name] = source_settings(table, source.weight) | dict(order.sources[source.name])
+            sources[source.name] = source_settings(table, weights[table.path]) | dict(
+                order.sources[source.name]
+            )
     for listed in setup.sources:
         if not listed.name:
             table = DataSource(path=listed.path, name=listed.stage_name, weight=0.0)

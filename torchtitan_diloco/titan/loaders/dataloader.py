@@ -2,7 +2,6 @@
 
 import json
 import logging
-import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -23,6 +22,7 @@ from torchtitan_diloco.data.corpus import Samples, Sequences
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.divided.parts import DividedCorpus
 from torchtitan_diloco.data.reading.corpus_size import require_batch
+from torchtitan_diloco.data.reading.epoch_cap import EpochCap
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.data.reading.listed import ListedSource
 from torchtitan_diloco.data.reading.origin_order import OriginOrder
@@ -34,12 +34,14 @@ from torchtitan_diloco.data.reading.samples import (
     reopen,
     require_embeddings,
 )
-from torchtitan_diloco.data.reading.source_weights import weights_of
+from torchtitan_diloco.data.reading.source_weights import wanted_weights_of
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Picks, Source, check_streams
 from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.resume_rules import require_same_corpora, require_same_order
-from torchtitan_diloco.outer.history.mixing import Caps, most_tokens
+from torchtitan_diloco.outer.history.mixing import Progress, plan_mixture
+from torchtitan_diloco.outer.history.stages import Plan
+from torchtitan_diloco.outer.history.weights import Weight, as_numbers
 from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.loaders.partition import Batch, pad_rows
 
@@ -80,6 +82,12 @@ class CorpusDataLoader(BaseDataLoader):
 
         budget: Annotated[int, tyro.conf.Suppress] = 0
         """See ``training.tokens``."""
+
+        stages: Annotated[Plan, tyro.conf.Suppress] = field(default_factory=list)
+        """The file's stages, for which the first weights must leave room under the caps."""
+
+        origin: Annotated[Progress, tyro.conf.Suppress] = field(default_factory=Progress)
+        """What a branch's origin has read, which counts towards the caps."""
 
         held_out: Annotated[float, tyro.conf.Suppress] = 0.0
         """Share of each source that is never read."""
@@ -151,15 +159,13 @@ class CorpusDataLoader(BaseDataLoader):
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
-        paths = [table.path for table in self.tables]
-        uncapped = weights_of(self.tables, [self._sizes[path] for path in paths], config.temperature)
-        self._uncapped = dict(zip(paths, uncapped, strict=True))
-        self._most_tokens = {
-            table.path: most_tokens(len(samples), seq_len, config.max_epochs)
-            for table, samples in zip(self.tables, self.samples, strict=True)
+        sizes = [self._sizes[table.path] for table in self.tables]
+        wanted = wanted_weights_of(self.tables, sizes, config.temperature)
+        self._wanted: dict[str, Weight] = {
+            table.path: weight for table, weight in zip(self.tables, wanted, strict=True)
         }
-        capped = Caps(self._most_tokens, config.budget).apply(self._uncapped)
-        weights = [capped[path] for path in paths]
+        self.origin = config.origin
+        weights = self._first_weights(seq_len)
         weighted = zip(self.tables, self.samples, weights, strict=True)
         self.sources = [_cut(table, samples, weight, config) for table, samples, weight in weighted]
         _check_names(self.tables, self.sources)
@@ -199,6 +205,17 @@ class CorpusDataLoader(BaseDataLoader):
         for index, table in enumerate(self.tables):
             if table.path not in self._without_files:
                 self.sources[index] = replace(self.sources[index], unread_first=origin.unread_first(table))
+
+    def _first_weights(self, seq_len: int) -> list[float]:
+        """Return the weights of the ``tables`` until the run amends them."""
+        config = self._config
+        names = dict(zip((table.path for table in config.sources), stage_names(config.sources), strict=True))
+        sizes = {names[path]: size for path, size in self._sizes.items()}
+        caps = EpochCap(config.max_epochs, config.held_out, seq_len).caps(sizes, config.budget)
+        wanted = {names[path]: weight for path, weight in self._wanted.items()}
+        later = [stage for stage in config.stages if stage.at_tokens > config.origin.merged]
+        first, *_ = plan_mixture(wanted, later, caps, config.origin)
+        return [first.weights[name] for name in wanted]
 
     def holds(self) -> dict[str, str]:
         """The shards this island may read, by source."""
@@ -240,8 +257,7 @@ class CorpusDataLoader(BaseDataLoader):
                 sequences=self._sizes.get(path, 0),
                 has_files=path not in self._without_files,
                 is_optional=is_optional(self._config.known, path),
-                weight=self._uncapped.get(path, 0.0),
-                most_tokens=self._most_tokens.get(path, math.inf),
+                weight=self._wanted.get(path, 0.0),
             )
             for path, stage_name in zip(paths, stage_names(self._config.sources), strict=True)
         ]
@@ -259,7 +275,8 @@ class CorpusDataLoader(BaseDataLoader):
         """Return the weights of the held-out loss: those of the file, which no stage, amendment or cap changes."""
         tables = self._config.sources
         names = source_names(tables)
-        return {name: self._uncapped.get(table.path, 0.0) for name, table in zip(names, tables, strict=True)}
+        weights = as_numbers(self._wanted)
+        return {name: weights.get(table.path, 0.0) for name, table in zip(names, tables, strict=True)}
 
     def report_mixture_again(self) -> None:
         """Call ``on_mixture`` before the next batch, even if the weights stay the same."""

@@ -11,9 +11,10 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import get_args
 
-from torchtitan_diloco.config.branches import with_cooldown
+from torchtitan_diloco.config.branches import is_branch, with_cooldown
 from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
 from torchtitan_diloco.config.parsing.expansion import (
     HUB_PATHS,
@@ -28,6 +29,7 @@ from torchtitan_diloco.config.run_defaults import DefaultsSource
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import FLEX_HEAD_DIM
 from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.stages import low_temperature
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError
 from torchtitan_diloco.config.validation.outer_step import merging_warnings
 from torchtitan_diloco.config.validation.rules import require_ranks
@@ -54,6 +56,7 @@ from torchtitan_diloco.net.reachability import (
 )
 from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.observe.milestone_publishers import SETTING, runs_at_island
+from torchtitan_diloco.outer.history.mixing import PlannedMixture
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.restarts import min_nodes_problem
 from torchtitan_diloco.slurm.sites.profiles import Profile, site_names
@@ -79,9 +82,11 @@ from torchtitan_diloco.workflows.check.model import (
 from torchtitan_diloco.workflows.check.preflight.gloo import require_free_port
 from torchtitan_diloco.workflows.check.preflight.paths import place_probes
 from torchtitan_diloco.workflows.check.preflight.rows import Probe, Row, look
+from torchtitan_diloco.workflows.check.token_milestones import too_large_milestones, too_many_milestones
 from torchtitan_diloco.workflows.check.warm_start import warm_start_findings
 from torchtitan_diloco.workflows.plan.branches import as_branch
 from torchtitan_diloco.workflows.plan.length import estimated_clock_warnings
+from torchtitan_diloco.workflows.plan.mixture_warnings import mixture_warnings
 from torchtitan_diloco.workflows.plan.model_size import approximate_shape, parameter_count
 from torchtitan_diloco.workflows.plan.shares import (
     epoch_warnings,
@@ -293,6 +298,18 @@ def missing_weights(run: Subject) -> Iterable[str]:
     return _errors(findings) if _may_begin(run) else findings
 
 
+def temperature(run: Subject) -> Iterable[str]:
+    """Refuse a temperature below 1, unless the run or its origin has begun with it."""
+    config = run.resolved.config
+    findings = list(low_temperature(config))
+    if not (findings and _may_begin(run)):
+        return findings
+    from torchtitan_diloco.data.reading.samples import origin_settings  # slow: imports Arrow
+
+    of_origin = [each.get("data", {}).get("temperature") for each in origin_settings(config)]
+    return findings if config.data.temperature in of_origin else _errors(findings)
+
+
 def downloads(run: Subject) -> Iterator[str]:
     """Refuse a job that would have to download its data on nodes without a connection."""
     if not (run.job and run.job.site.offline):
@@ -413,6 +430,28 @@ def milestone_command(run: Subject) -> Iterator[str]:
             yield Finding.of(error).with_severity("warning")  # the job's environment may have it
 
 
+def token_milestones(run: Subject) -> Iterator[str]:
+    """Judge the disk only for a new run whose milestones will be on this machine."""
+    for view in (each for each in run.views if each.milestones.tokens):
+        if slips := list(too_many_milestones(view)):
+            yield from slips
+            continue
+        is_new = _may_begin(run) and not is_branch(view)
+        has_size = run.purpose.may_import_torch or approximate_shape(view)
+        if is_new and has_size and (folder := _milestones_here(run, view)):
+            yield from too_large_milestones(view, parameter_count(view), folder)
+
+
+def _milestones_here(run: Subject, view: RunConfig) -> Path | None:
+    """Return the folder that keeps the milestones of ``milestones.tokens``, if that is known to be on this machine."""
+    is_local = bool(run.local_ranks) or not (
+        is_queued(view) or view.transport.urls or view.lighthouse.address
+    )
+    if view.hub_holds_model:
+        return hub_folder(view) if is_local or hub_folder(view).exists() else None
+    return island_folder(view) if is_local or run.job else None
+
+
 def branch(run: Subject) -> Iterable[str]:
     return initial_load_warnings(run.resolved.config)
 
@@ -447,6 +486,15 @@ def _may_begin(run: Subject) -> bool:
     return not run.is_one_island or run.config.lighthouse.first_island in (None, run.config.island.id)
 
 
+def adopted_mixture(config: RunConfig) -> PlannedMixture | None:
+    """Return the plan of a run with caps that has begun on this machine."""
+    if not (config.data.max_epochs and any(map(os.path.exists, (run_folder(config), hub_folder(config))))):
+        return None
+    from torchtitan_diloco.workflows.check.stored_run import mixture_in_effect  # slow: imports Arrow
+
+    return mixture_in_effect(config)
+
+
 def estimates(run: Subject) -> Iterator[str]:
     """Check the merge's cost, the islands' shares and the sources' epochs, at the speeds that `plan` assumes."""
     config = run.resolved.config
@@ -458,7 +506,9 @@ def estimates(run: Subject) -> Iterator[str]:
     yield from estimated_clock_warnings(config, file)
     yield from share_warnings(shares)
     trained = as_branch(config)
-    yield from epoch_warnings(source_uses(trained, estimated_island_tokens(trained, file)), trained)
+    adopted = adopted_mixture(config)
+    yield from mixture_warnings(config, trained, adopted)
+    yield from epoch_warnings(source_uses(trained, estimated_island_tokens(trained, file), adopted))
 
 
 def _errors(messages: Iterable[str]) -> Iterator[Finding]:
@@ -478,6 +528,8 @@ ALL: tuple[Check, ...] = (
     own_code,
     unread_sources,
     missing_weights,
+    temperature,
+    token_milestones,
     downloads,
     supplied_sources,
     model_assets,
@@ -558,6 +610,8 @@ _FATAL_ANYWHERE = (
     tensors,
     unread_sources,
     missing_weights,
+    temperature,
+    token_milestones,
     raw_sources,
     model_assets,
     initial_weights,
@@ -578,8 +632,8 @@ PREPARED = Purpose(stops_at=_OF_DATA).only_stopping()
 BEFORE_PREPARING = Purpose(stops_at=(unread_sources, raw_sources)).only_stopping()
 AFTER_PREPARING = Purpose(stops_at=(corpus_shares,)).only_stopping()
 """The checks of `data prepare FILE`, beside those of opening the sources."""
-WEIGHTS = Purpose(stops_at=(missing_weights,)).only_stopping()
-"""The check of an island that neither `run` nor `slurm submit` has started."""
+UNCHECKED_ISLAND = Purpose(stops_at=(missing_weights, temperature, token_milestones)).only_stopping()
+"""The checks of an island that neither `run` nor `slurm submit` has started."""
 PLAN = Purpose(skips=(*_BEFORE_A_JOB, placeholders, estimates))
 HUB_HOST = Purpose(skips=(*_BEFORE_A_JOB, callbacks, milestone_command))
 SUBMIT = Purpose(
@@ -689,6 +743,12 @@ def _apply(one: Check, subject: Subject, purpose: Purpose) -> Iterator[Finding]:
 
 def errors_in(findings: Iterable[Finding]) -> list[Finding]:
     return [finding for finding in findings if finding.severity == "error"]
+
+
+def may_have_slips(resolved: Resolved) -> bool:
+    """Return whether the checks of `UNCHECKED_ISLAND` can find anything. They are worth a request to the hub only then."""
+    config = resolved.config
+    return any((*resolved.missing_weights, *low_temperature(config), *too_many_milestones(config)))
 
 
 def require_no_errors(findings: Iterable[Finding]) -> None:

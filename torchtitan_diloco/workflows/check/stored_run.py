@@ -18,14 +18,14 @@ from typing import Any
 import msgspec
 
 from torchtitan_diloco.config import hf_config
-from torchtitan_diloco.config.branches import with_cooldown
+from torchtitan_diloco.config.branches import with_cooldown, with_known_cooldown
 from torchtitan_diloco.config.folders import hub_folder, island_folder, run_folder
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import run_tokenizer_digest
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
-from torchtitan_diloco.config.stages import stage_names, tables_of
+from torchtitan_diloco.config.stages import stage_names, tables_of, written_plan
 from torchtitan_diloco.config.stored_defaults import resumed_checkpoint
 from torchtitan_diloco.config.validation.consistency import (
     agreed_settings,
@@ -34,6 +34,8 @@ from torchtitan_diloco.config.validation.consistency import (
 from torchtitan_diloco.data.divided.index import SHARDS
 from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.branches import recorded_corpora
+from torchtitan_diloco.data.reading.epoch_cap import EpochCap
+from torchtitan_diloco.data.reading.file_mixture import file_weights
 from torchtitan_diloco.data.reading.held_out import run_name, split
 from torchtitan_diloco.data.reading.joined import joined_digest
 from torchtitan_diloco.data.reading.listed import (
@@ -43,6 +45,7 @@ from torchtitan_diloco.data.reading.listed import (
     names_in_run,
     optional_identities,
 )
+from torchtitan_diloco.data.reading.run_mixture import OwnMixture, RunMixture
 from torchtitan_diloco.data.reading.samples import (
     Identities,
     Placement,
@@ -55,10 +58,7 @@ from torchtitan_diloco.data.reading.samples import (
     spare_sources,
 )
 from torchtitan_diloco.data.reading.source_weights import (
-    estimated_weights,
-    plan_of,
-    uncapped_weights,
-    weights_of,
+    wanted_weights_of,
 )
 from torchtitan_diloco.data.reading.streams import Source
 from torchtitan_diloco.data.site.facts import described_corpora
@@ -96,16 +96,19 @@ from torchtitan_diloco.outer.history.in_effect import (
     Request,
     requested,
     settings_in_effect,
+    wanted_weights,
     with_pending,
 )
+from torchtitan_diloco.outer.history.lineage import UNKNOWN_ORIGIN, origin_of
+from torchtitan_diloco.outer.history.mixing import PlannedMixture
 from torchtitan_diloco.outer.history.sources import Added, added_sources, exemptions
 from torchtitan_diloco.outer.history.stages import (
-    as_written,
     by_run_name,
     describe_plan,
     is_stage,
-    later_stages,
+    plan_to_json,
 )
+from torchtitan_diloco.outer.history.weights import Weight, describe_weight, fractions
 from torchtitan_diloco.outer.samples.leases import ELASTIC
 from torchtitan_diloco.outer.spec import CORPUS_FACTS, MANIFEST, OPTIONAL
 from torchtitan_diloco.store.amendment_requests import asked
@@ -143,6 +146,7 @@ class Amended:
         pending: The requests that wait at the island or at the hub, by id.
         sources: Those of the file. If they are unknown, amended weights are taken in their order.
         may_be_behind: Whether another site may have amended the run since. No finding is then an error.
+        inherited: The merged tokens that the run has begun with, if it is a branch.
     """
 
     config: RunConfig
@@ -150,23 +154,25 @@ class Amended:
     pending: Mapping[str, Request]
     sources: Sequence[ListedSource] = ()
     may_be_behind: bool = False
+    inherited: int = 0
 
     @property
     def _amendments(self) -> tuple[Amendment, ...]:
         return with_pending(self.adopted, self.pending)
 
     def in_effect(self) -> dict[str, Any]:
-        """Return the values that a job would train with. The weights are a list in the order of the file's sources."""
+        """Return the values that a job would train with. The weights are those before any cap, in the file's order."""
         in_file = _in_file(self.config)
         values = settings_in_effect(in_file, self._amendments)
         configured = in_file[WEIGHTS]
         weights = values[WEIGHTS]
         if isinstance(weights, dict):
-            weights = list(weights.values())
+            wanted = wanted_weights(self.adopted)
+            weights = list(wanted.values())
             if self.sources:
                 names = names_in_run(self.sources, self._amendments)
                 own = [names[source.stage_name] for source in self.sources]
-                weights = list(map(by_run_name(values[WEIGHTS], names).get, own, configured))
+                weights = list(map(by_run_name(wanted, names).get, own, configured))
         return values | {WEIGHTS: weights if len(weights) == len(configured) else configured}
 
     def as_config(self) -> RunConfig:
@@ -176,10 +182,20 @@ class Amended:
         config.training.tokens = config.training.tokens and values[TOKENS]
         config.stages = tables_of(values[STAGES], config)
         # Once a stage has begun, the weights in effect are not those with which the run began.
-        if values[WEIGHTS] != estimated_weights(config) and not any(map(is_stage, self._amendments)):
+        if values[WEIGHTS] != _in_file(config)[WEIGHTS] and not any(map(is_stage, self._amendments)):
             for source, weight in zip(config.data.sources, values[WEIGHTS], strict=True):
                 source.weight = weight
         return config
+
+    def mixture(self) -> RunMixture:
+        """Plan as the island's job does, from the amendments that the run has adopted."""
+        config = self.config
+        weights = file_weights(config)
+        sources = [replace(source, weight=weights[source.stage_name]) for source in self.sources]
+        own = OwnMixture(written_plan(config), sources, config.training.tokens or 0, EpochCap.of(config))
+        # A pending list of weights has no names yet.
+        amendments = [each for each in self._amendments if not isinstance(each.new_value(WEIGHTS), list)]
+        return RunMixture(own, amendments, self.inherited)
 
     def findings(self, before: RunConfig | None, file: Path) -> Iterator[Finding]:
         """Yield an error for each edit that would change nothing, and a note for any other value that the run overrides.
@@ -218,10 +234,9 @@ class Amended:
         """Warn of the sources that the run reads now or in a later stage, and that the site lacks."""
         if not (self.sources and self.config.data.shared):
             return
-        values = settings_in_effect({STAGES: plan_of(self.config)}, self._amendments)
-        mixtures = [stage["weights"] for stage in later_stages(values[STAGES], self._amendments)]
-        if isinstance(values[WEIGHTS], dict):
-            mixtures.append(values[WEIGHTS])
+        mixtures = list(self.mixture().later_weights.values())
+        if isinstance(weights := settings_in_effect({}, self._amendments)[WEIGHTS], dict):
+            mixtures.append(weights)
         added = added_sources(self._amendments)
         reasons = [why for weights in mixtures for why in missing_sources(weights, self.sources, added)]
         for why in dict.fromkeys(reasons):
@@ -246,6 +261,7 @@ class Amended:
         """Without an earlier file, a value counts as an edit if the run has never had it. It records no file's weights."""
         if before is not None:
             return not _is_same(key, value, _in_file(before)[key])
+        value = plan_to_json(value) if key == STAGES else value
         return key != WEIGHTS and all(value not in each.changes.get(key, ()) for each in self.adopted)
 
     def _spent(self, fact: str, tokens: int) -> Finding:
@@ -262,26 +278,24 @@ class Amended:
 
 def _in_file(config: RunConfig) -> dict[str, Any]:
     return {key: get(config, key) for key in _AMENDABLE_KEYS} | {
-        WEIGHTS: list(uncapped_weights(config)[0].values()),  # a new budget is no edit of the weights
-        STAGES: plan_of(config),
+        WEIGHTS: list(file_weights(config).values()),
+        STAGES: written_plan(config),
     }
 
 
 def _is_same(key: str, one: Any, other: Any) -> bool:
     """Compare two values of a setting. Weights count only in proportion, and an appended source's as 0 before."""
-    if key == STAGES:
-        return as_written(one) == as_written(other)
     if key != WEIGHTS:
         return bool(one == other)
-    scaled = ((a * sum(other), b * sum(one)) for a, b in zip_longest(one, other, fillvalue=0))
-    return all(math.isclose(*pair) for pair in scaled)
+    parts = [fractions(dict(enumerate(weights))).values() for weights in (one, other)]
+    return all(math.isclose(*pair) for pair in zip_longest(*parts, fillvalue=0))
 
 
 def _shown(key: str, value: Any) -> str:
     if key == STAGES:
         return describe_plan(value)
     if key == WEIGHTS:
-        return ",".join(f"{weight:g}" for weight in value)
+        return ",".join(map(describe_weight, value))
     return f"{value:,}" if isinstance(value, int) else str(value)
 
 
@@ -358,15 +372,27 @@ def run_findings(
 def config_in_effect(config: RunConfig) -> RunConfig:
     """Return the file with the budget and the weights in effect, as far as this machine knows the run's amendments."""
     with suppress(UserError, *_MALFORMED):  # without readable amendments, the file's values apply
-        checkpoints = filter(None, map(resumed_checkpoint, (config, *island_configs(config))))
-        folder, _ = next(checkpoints, (None, None))
-        marked = _marked_requests(config)
-        return _amended(config, hub_state(config), folder, _corpora(config), marked).as_config()
+        return _amended_here(config).as_config()
     return config
 
 
-def weights_at(config: RunConfig, point: BranchPoint) -> list[float] | None:
-    """Return the weights that a state of the run has in effect for the sources of an island's file.
+def mixture_in_effect(config: RunConfig) -> PlannedMixture | None:
+    """Return the mixture that the run has had and will have. None unless this machine knows its weights and its sources."""
+    with suppress(UserError, *_MALFORMED):
+        known = _amended_here(with_known_cooldown(config))
+        if known.sources and any(WEIGHTS in each.changes for each in known.adopted):
+            return known.mixture().whole_run()
+    return None
+
+
+def _amended_here(config: RunConfig) -> Amended:
+    checkpoints = filter(None, map(resumed_checkpoint, (config, *island_configs(config))))
+    folder, _ = next(checkpoints, (None, None))
+    return _amended(config, hub_state(config), folder, _corpora(config), _marked_requests(config))
+
+
+def weights_at(config: RunConfig, point: BranchPoint) -> list[Weight] | None:
+    """Return the weights that a state of the run has in effect for the sources of an island's file, before any cap.
 
     It needs none of the corpora. None means that the state's weights cannot be matched with these sources.
     """
@@ -377,7 +403,7 @@ def weights_at(config: RunConfig, point: BranchPoint) -> list[float] | None:
     amended = point.amended().get(WEIGHTS)
     if amended is None:
         sizes = [corpora[path]["sequences"] for path in paths]
-        return weights_of(
+        return wanted_weights_of(
             config.data.sources, sizes if any(sizes) else [1] * len(paths), config.data.temperature
         )
     sources = _listed(config, corpora)
@@ -395,19 +421,20 @@ def _amended(
     config: RunConfig, hub: Described, checkpoint: Path | None, corpora: Identities, marked: Requests
 ) -> Amended:
     """Gather the amendments. Pending requests count, so that a file passes once `amend` has asked for its values."""
-    adopted: tuple[Amendment, ...] = ()
+    outer: Described = {}
     pending = asked(island_folder(config))
     if _is_of_run(hub, config):
-        adopted = agreed_in(hub["state"])
+        outer = hub["state"]
         entries = hub.get("requests", ())
         with suppress(OSError):  # the hub's folder is on this machine
             entries = json.loads(HubPaths(hub_folder(config)).amendments.read_bytes())
         pending |= {each["id"]: each["changes"] for each in entries if each["status"] == "pending"}
     elif checkpoint and (snapshot := read_snapshot(checkpoint, 0)):
-        adopted = agreed_in(snapshot.outer)
+        outer = snapshot.outer
     elif marked:
         # The marks may be those of a run that the user is about to repeat.
         return Amended(config, (), marked | pending, may_be_behind=True)
+    adopted = agreed_in(outer) if outer else ()
     # A rollback undoes amendments, but only once the island's next job has followed it.
     if has_pending_request(island_folder(config)) and (rollback := newest_request(run_folder(config))):
         undone = {each.id for each in adopted}
@@ -415,7 +442,8 @@ def _amended(
         adopted = agreed_in(rollback.outer)
     sources = _listed(config, corpora) if corpora.keys() >= set(config.data.paths) else []
     may_be_behind = len(config.island_ids) > 1 and not _is_of_run(hub, config)
-    return Amended(config, adopted, pending, sources, may_be_behind)
+    origin = origin_of(outer) or UNKNOWN_ORIGIN
+    return Amended(config, adopted, pending, sources, may_be_behind, origin.tokens)
 
 
 def _listed(config: RunConfig, corpora: Identities) -> list[ListedSource]:
@@ -438,7 +466,7 @@ def _listed(config: RunConfig, corpora: Identities) -> list[ListedSource]:
 def staged_sources(config: RunConfig) -> Added:
     """Identify the optional sources to which the file's stages give weight, as far as they are verified here."""
     seen = [source for source in _listed(config, _corpora(config)) if source.name]
-    return optional_identities(seen, [stage["weights"] for stage in plan_of(config)])
+    return optional_identities(seen, [stage.weights for stage in written_plan(config)])
 
 
 def _marked_requests(config: RunConfig) -> Requests:

@@ -2,10 +2,12 @@
 
 from collections.abc import Iterable, Sequence
 
+from torchtitan_diloco.config.schema.diloco import BY_TOKENS
 from torchtitan_diloco.outer.history.amendments import WEIGHTS, history
 from torchtitan_diloco.outer.history.lineage import first_step
 from torchtitan_diloco.outer.history.sources import run_names
 from torchtitan_diloco.outer.history.stages import by_run_name
+from torchtitan_diloco.outer.history.weights import as_numbers
 from torchtitan_diloco.store.branch_point import BranchPoint, Stored
 from torchtitan_diloco.store.milestones import Milestone
 
@@ -51,7 +53,10 @@ def _configured_weights(milestone: Milestone) -> list[float]:
     """Return the shares in the file that a milestone records, which a restart can change, in rising order."""
     data = _point(milestone).settings().get("data", {})
     weights = [source["weight"] for source in data.get("sources", ()) if data.get("shared")]
-    return sorted(_shares(1.0 if isinstance(weight, str) else weight for weight in weights if weight))
+    numbers = as_numbers(
+        dict(enumerate(1.0 if weight == BY_TOKENS else weight for weight in weights if weight))
+    )
+    return sorted(_shares(numbers.values()))
 
 
 def _shares(weights: Iterable[float]) -> list[float]:

@@ -8,7 +8,11 @@ from torchtitan_diloco.config.branches import is_branch, with_known_cooldown
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
+from torchtitan_diloco.config.stages import stage_names, written_plan
+from torchtitan_diloco.data.reading.file_mixture import file_weights
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.history.stages import weights_after
+from torchtitan_diloco.outer.history.weights import Weight, as_numbers, with_shares
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import StepPaths
 
@@ -37,15 +41,26 @@ def _continuing(config: RunConfig, view: RunConfig, point: BranchPoint) -> RunCo
     if not keeps_step(view):
         return config
     config = deepcopy(config)
-    weights = inherited_weights(view, point)
+    merged = point.merged_tokens() or 0
+    weights = _with_written_shares(inherited_weights(view, point), view, merged)
     for sources in (
         config.data.sources,
         *(table.settings.get("data.sources", []) for table in config.islands),
     ):
         for source in sources:
             source.weight = weights.get(source.path, source.weight)
-    merged = point.merged_tokens() or 0
     if 0 < merged < (budget := config.training.tokens or 0):
         config.training.cooldown_tokens = Count(budget - merged)
         config.stages = [stage for stage in config.stages if stage.at_tokens > merged]
     return config
+
+
+def _with_written_shares(inherited: dict[str, float], view: RunConfig, merged: int) -> dict[str, Weight]:
+    """Return the ``inherited`` weights, by path, with the shares that the file has at ``merged`` tokens, as the job does."""
+    if not inherited:
+        return {}
+    names = dict(zip(view.data.paths, stage_names(view.data.sources), strict=True))
+    own = file_weights(view)
+    written = weights_after(own, [stage for stage in written_plan(view) if stage.at_tokens <= merged])
+    numbers = as_numbers({path: inherited.get(path, own[name]) for path, name in names.items()})
+    return with_shares(numbers, {path: written[name] for path, name in names.items()})

@@ -13,16 +13,17 @@ from torchtitan_diloco.config.parsing.reader import for_island
 from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.schema.semi_sync import merge_weight
-from torchtitan_diloco.config.stages import source_names, stage_names
+from torchtitan_diloco.config.stages import source_names, stage_names, written_plan
+from torchtitan_diloco.data.reading.file_mixture import file_mixture
 from torchtitan_diloco.data.reading.source_weights import (
     are_weights_known,
-    estimated_weights,
-    plan_of,
     stored_sequences,
     training_sequences,
 )
 from torchtitan_diloco.errors import Finding, UserError
-from torchtitan_diloco.outer.history.stages import Mixture, describe_weights, mean_share, mixtures
+from torchtitan_diloco.outer.history.mixing import PlannedMixture
+from torchtitan_diloco.outer.history.stages import Mixture, mean_share, mixtures
+from torchtitan_diloco.outer.history.weights import describe_weights
 from torchtitan_diloco.outer.quorum import low_weight_warning, weights
 from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.slurm.job import Job
@@ -127,25 +128,20 @@ def recommend_batches(scenario: Scenario) -> list[Batch]:
     return batches
 
 
-def planned_mixtures(config: RunConfig) -> list[Mixture]:
-    """Return the mixture with which an island's run begins, and that of each stage."""
-    training = config.training
-    end = training.tokens or 0
-    begin = end - training.cooldown_tokens if end and training.cooldown_tokens else 0
-    weights = estimated_weights(config)
-    # An island whose sources all have weight 0 reads them equally.
-    named = zip(
-        stage_names(config.data.sources), weights if any(weights) else [1.0] * len(weights), strict=True
-    )
-    plan = plan_of(config)
-    # A cooldown inherits the weights of the stage that its run has reached.
-    passed = [stage["weights"] for stage in plan if stage["at_tokens"] <= begin]
-    return mixtures(plan, passed[-1] if passed else dict(named), begin, end)
+def planned_mixtures(config: RunConfig, adopted: PlannedMixture | None = None) -> list[Mixture]:
+    """Return the mixture with which an island's run begins, and that of each stage.
+
+    Args:
+        adopted: The plan of a run that has begun, which replaces that of its file.
+    """
+    phases = (adopted or file_mixture(config)).phases
+    weights = {phase.begin: phase.weights for phase in phases}
+    return mixtures(written_plan(config), weights, config.training.tokens or 0)
 
 
-def source_shares(config: RunConfig) -> list[float]:
-    """Return each source's share of an island's tokens over the whole run."""
-    parts = planned_mixtures(config)
+def source_shares(config: RunConfig, adopted: PlannedMixture | None = None) -> list[float]:
+    """Return each source's share of an island's tokens over the whole run. See `planned_mixtures`."""
+    parts = planned_mixtures(config, adopted)
     return [mean_share(parts, name) for name in stage_names(config.data.sources)]
 
 
@@ -184,8 +180,10 @@ class _Corpus:
     reads: list[tuple[float, Sequence[int]]] = field(default_factory=list)
 
 
-def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[SourceUse]:
-    """Return the use of each source, if the islands read these numbers of tokens."""
+def source_uses(
+    config: RunConfig, island_tokens: Mapping[int, float], adopted: PlannedMixture | None = None
+) -> list[SourceUse]:
+    """Return the use of each source, if the islands read these numbers of tokens. See `planned_mixtures`."""
     views = [
         (view, tokens) for i, tokens in island_tokens.items() if (view := for_island(config, i)).data.sources
     ]
@@ -202,7 +200,7 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
         if config.data.shared and len(names) == len(first) and set(names) != set(first):
             names = first  # the same corpora under other names
         are_all_known &= are_weights_known(view.data, [sequences[each.path] for each in sources])
-        mixture = source_shares(view)
+        mixture = source_shares(view, adopted if view.data.paths == config.data.paths else None)
         for number, source in enumerate(sources):
             corpus = _find(corpora[names[number]], source.path, training_tokens(sequences[source.path], view))
             corpus.reads.append((mixture[number] * tokens, _shards(source, view.data.shards)))
@@ -308,18 +306,8 @@ def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
         yield f"Source {each.path}: {100 * each.share:.3g}% of all tokens, {size}"
 
 
-def epoch_warnings(uses: Sequence[SourceUse], config: RunConfig) -> Iterator[Finding]:
-    """Yield one warning for the sources that are repeated more than ``MOST_EPOCHS`` times, and one if a cap cannot hold."""
-    cap = config.data.max_epochs
-    budget = config.training.tokens or 0
-    if cap and (
-        beyond := [each for each in uses if each.tokens and (each.share or 0) * budget > cap * each.tokens]
-    ):
-        yield Finding(
-            f"data.max_epochs: the sources that have weight cannot fill training.tokens in {cap:g} epochs, so the run "
-            f"reads {len(beyond)} of them more often, in proportion to their sizes",
-            "shorten the run or add data",
-        )
+def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[Finding]:
+    """Yield one warning for the sources that are repeated more than ``MOST_EPOCHS`` times."""
     repeated = sorted(((each.epochs or 0, each.path) for each in uses), reverse=True)
     named = [f"{path} for {_count(epochs)} epochs" for epochs, path in repeated if epochs > MOST_EPOCHS]
     if not named:

@@ -28,7 +28,7 @@ from torchtitan_diloco.errors import UserError, unwritable, writing_to
 from torchtitan_diloco.observe.reading import read_island, read_state, run_events
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
 from torchtitan_diloco.outer.history.amendments import differences
-from torchtitan_diloco.outer.history.stages import as_written, describe_plan
+from torchtitan_diloco.outer.history.stages import describe_plan
 from torchtitan_diloco.store.folder import ANY_STEP, RunPaths, island_name
 from torchtitan_diloco.util.files import lock_file, mode_of_copy, write_whole
 from torchtitan_diloco.util.versions import installed, torchft_version
@@ -417,14 +417,14 @@ def _short(digests: list[str]) -> str:
 
 def _require_sent_stages(before: RunConfig, now: RunConfig, holds: str) -> None:
     """Raise UserError if the file's stages have been edited, and the run would keep its own."""
-    wanted = as_written(written_plan(now))
+    wanted = written_plan(now)
     # A hub elsewhere may hold the request.
-    if wanted == as_written(written_plan(before)) or now.transport.urls:
+    if wanted == written_plan(before) or now.transport.urls:
         return
     from torchtitan_diloco.workflows.check.stored_run import config_in_effect  # slow: imports Arrow
 
     kept = written_plan(replace(now, stages=config_in_effect(now).stages))
-    if wanted != as_written(kept):
+    if wanted != kept:
         raise UserError(
             f"{holds} with other stages ({describe_plan(kept)}); send those of the file with "
             "`torchtitan-diloco amend FILE --stages`, or set them back"

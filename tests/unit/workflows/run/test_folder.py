@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.data.reading.source_weights import plan_of
+from torchtitan_diloco.config.stages import written_plan
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.history.stages import plan_to_json
 from torchtitan_diloco.store.amendment_requests import ask
 from torchtitan_diloco.util.files import mode_of_copy
 from torchtitan_diloco.workflows.run import folder as folder_module
@@ -303,7 +304,7 @@ def test_edited_stages_are_refused_until_amend_has_sent_them(tmp_path, monkeypat
     edited = load_config(Path("now.toml")).config
     with pytest.raises(UserError, match="amend FILE --stages"):
         decide(folder, edited, fresh=False)
-    ask(island, "2", {"stages": plan_of(edited)})
+    ask(island, "2", {"stages": plan_to_json(written_plan(edited))})
     assert decide(folder, edited, fresh=False).plan is Plan.CONTINUE
 
 

@@ -10,7 +10,8 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stages import stage_names, tables_of, written_plan
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import FILE_PLAN, WEIGHTS
-from torchtitan_diloco.outer.history.stages import describe_weights, plan_in_effect
+from torchtitan_diloco.outer.history.stages import plan_in_effect
+from torchtitan_diloco.outer.history.weights import Weight, describe_weights
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.model_record import CORPORA
 from torchtitan_diloco.workflows.check.stored_run import weights_at
@@ -71,7 +72,7 @@ def _later_stages(run: RunConfig, point: BranchPoint, *, with_weights: bool) -> 
     return tables
 
 
-def _write_weights(draft: BranchDraft, weights: Mapping[str, float]) -> None:
+def _write_weights(draft: BranchDraft, weights: Mapping[str, Weight]) -> None:
     """Give the sources of all islands these weights, which go by the names that one of them has."""
     for table, config in draft.written(SOURCES):
         names = stage_names(config.data.sources)
