@@ -22,7 +22,7 @@ def load_export(model: nn.Module, folder: str | Path) -> None:
     Raises:
         UserError: The folder's tensors are not those of the model.
     """
-    weights = {}
+    weights: dict[str, Any] = {}
     for file in Path(folder).glob("*.safetensors"):
         weights |= load_file(file)
     target: Any = model if TITAN_03 else StoredState(model, StoredFormat([model]))

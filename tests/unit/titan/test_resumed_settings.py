@@ -11,6 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from tests.helpers.checkpointed_island import train
 from tests.helpers.tiny import default_adamw
 from torchtitan_diloco.semi_sync.methods.none import NoSync
+from torchtitan_diloco.util.versions import TITAN_03
 
 CONSTANT = {"lr_scheduler.min_lr_factor": 1.0}
 
@@ -23,8 +24,24 @@ def two_steps(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def adam() -> Any:
-    config = default_adamw()
-    config.param_groups[0].optimizer_name = "Adam"
+    config = default_adamw(lr=1e-3)
+    if TITAN_03:
+        config.param_groups[0].optimizer_name = "Adam"
+    else:
+        from torchtitan_diloco.titan.inner_optim import Adam
+
+        config.optimizers = [Adam.Config(pattern=".*", lr=1e-3)]
+    return config
+
+
+def with_foreach() -> Any:
+    config = default_adamw(lr=1e-3)
+    if TITAN_03:
+        config.implementation = "foreach"
+    else:
+        from torchtitan_diloco.titan.inner_optim import set_implementation
+
+        set_implementation(config.optimizers[0], "foreach")
     return config
 
 
@@ -36,7 +53,7 @@ def adam() -> Any:
             {"lr": 0.5, "weight_decay": 0.0, "betas": (0.8, 0.99), "eps": 1e-6, "steps": 2},
         ),
         ({"optimizer": adam()}, {"decoupled_weight_decay": False, "steps": 2}),
-        ({"optimizer.implementation": "foreach"}, {"foreach": True, "fused": False}),
+        ({"optimizer": with_foreach()}, {"foreach": True, "fused": False}),
         ({"lr_scheduler.warmup_steps": 4}, {"lr": 0.0075}),
         ({"lr_scheduler.warmup_steps": 4, "exclude_from_loading": ["optimizer"]}, {"lr": 0.0075}),
     ],
@@ -75,4 +92,5 @@ def test_the_train_timeout_is_applied_once(joined_at: int, tmp_path: Path) -> No
         mock.patch("torchtitan.distributed.utils.set_pg_timeouts") as apply,
     ):
         train(tmp_path, joined_at + 3, "none", enable=False, **{"comm.train_timeout_seconds": 77})
-    assert [call.kwargs["timeout"].total_seconds() for call in apply.call_args_list] == [77]
+    timeouts = [call.kwargs["timeout"].total_seconds() for call in apply.call_args_list]
+    assert timeouts in ([77], [300, 77])  # TorchTitan 0.5 begins with comm.init_timeout_seconds

@@ -15,6 +15,7 @@ from torchtitan.components.checkpointer import MODEL, OPTIMIZER
 
 from torchtitan_diloco.island.tensors import CanonicalTensor, canonical_layout
 from torchtitan_diloco.store.dcp_metadata import has_stacked_projections
+from torchtitan_diloco.titan.attributes import assign
 from torchtitan_diloco.titan.checkpoint.fused_weights import qkv_modules
 
 State = dict[str, Any]
@@ -130,9 +131,9 @@ class CheckpointManager(checkpointer.CheckpointManager):
         def __post_init__(self) -> None:
             # TorchTitan refuses a new optimizer under a loaded schedule, whose rate `apply_schedule` restores.
             excluded: list[str] = self.exclude_from_loading
-            self.exclude_from_loading: list[str] = [name for name in excluded if name != OPTIMIZER]
+            assign(self, "exclude_from_loading", [name for name in excluded if name != OPTIMIZER])
             checkpointer.CheckpointManager.Config.__post_init__(self)
-            self.exclude_from_loading = excluded
+            assign(self, "exclude_from_loading", excluded)
 
     states: dict[str, Any]
 
