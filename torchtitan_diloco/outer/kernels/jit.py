@@ -1,4 +1,4 @@
-"""Compile ``numba_ops`` and ``numba_sums``: single-pass CPU kernels that match torch bit for bit.
+"""Compile ``numba_ops``, ``numba_sums`` and ``numba_hash``: single-pass CPU kernels that match torch bit for bit.
 
 Importing numba takes 100 MB, and uncached compilation a second or two. A background thread does both when a codec first needs
 them. Torch is used until then, or if numba is unavailable.
@@ -19,6 +19,11 @@ LARGE = 16_000_000
 """Fragment size in elements (64 MB of float32) from which the outer step justifies numba's cost of a second and 100 MB."""
 
 Loop = Callable[..., Any]
+MODULES = {
+    "sum": "numba_sums",
+    "hash": "numba_hash",
+    "chain": "numba_hash",
+}  # by the first word of a kernel's name
 
 _wanted: dict[str, "Future[Loop | None]"] = {}
 _maker = ThreadPoolExecutor(1, "loops")  # the thread starts on first use
@@ -52,7 +57,7 @@ def warm_up() -> None:
 
 def _make(name: str) -> Loop | None:
     try:
-        module = "numba_sums" if name.startswith("sum_") else "numba_ops"
+        module = MODULES.get(name.partition("_")[0], "numba_ops")
         return compile_loop(import_module(f"{__package__}.{module}"), name)
     except Exception as error:  # torch computes the same result
         known = any(future.done() and future.result() is None for future in list(_wanted.values()))
@@ -75,11 +80,14 @@ def compile_loop(module: ModuleType, name: str, cached: bool = True) -> Loop:
     numbers, octets = (types.Array(kind, 1, "C", aligned=False) for kind in (types.float32, types.uint8))
     count, flag, real = types.int64, types.boolean, types.float64
     pair = types.UniTuple(real, 2)  # type: ignore[no-untyped-call]
+    words = types.uint64[::1]
     signature = {
         "encode": types.void(numbers, octets, octets, count, flag, count, count),
         "decode": types.void(octets, octets, real, numbers, count, flag),
-        "sum": types.void(types.uint64[::1], real[::1], count, count, count, flag),
+        "sum": types.void(words, real[::1], count, count, count, flag),
         "step": pair(numbers, numbers, numbers, numbers, real, real, flag),
+        "hash": types.void(octets, words, words),
+        "chain": types.void(words, words, words),
     }[name.partition("_")[0]]
     # By numpy's rules a division by zero raises nothing.
     make = partial(numba.njit, signature, nogil=True, error_model="numpy")
