@@ -47,7 +47,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import whole_model
 from torchtitan_diloco.outer.sharded import Extent
-from torchtitan_diloco.semi_sync.gateways.storage import ShardedChecksum
+from torchtitan_diloco.semi_sync.gateways.storage import hashed
 from torchtitan_diloco.util.runtime import in_background
 
 FLAG_RANKS = 32
@@ -119,7 +119,7 @@ def calls_on_rank() -> list[float]:
 
     def exchange(gather: Gather) -> torch.Tensor:
         flat = gathered(gather)
-        ShardedChecksum().add(flat)
+        hashed(flat)
         path.prefetch(fragment, flat, wait=True)
         return flat
 

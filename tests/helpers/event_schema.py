@@ -126,6 +126,7 @@ OPTIONAL: dict[str, dict[str, Check]] = {
     "round": {
         "empty": FLAG,
         "flush_s": SECONDS,
+        "phase_s": lambda v: all(map(each(SECONDS), v.values())) and len(set(map(len, v.values()))) <= 1,
         "missed": each(WHOLE),
         "total_tokens": WHOLE,
         "delta_norm": SECONDS,

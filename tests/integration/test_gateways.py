@@ -23,6 +23,7 @@ from torchtitan_diloco.data.auditing.audit import audit_run
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.store.outer_state import OuterParts
 from torchtitan_diloco.store.tape import read_script
+from torchtitan_diloco.util.phases import PHASES
 from torchtitan_diloco.workflows.export.checkpoints import newest
 from torchtitan_diloco.workflows.export.weights import export
 
@@ -145,6 +146,10 @@ def test_unequal_islands_give_the_same_bits_with_1_2_and_4_gateways(runs, layout
         assert parts(runs.island(f"g{gateways}"), 8) == gateways
         for number in (0, 1):
             assert_same_outer_state(runs.island("g1", number), runs.island(f"g{gateways}", number), 8)
+        phase_s = events(runs.island(f"g{gateways}"), "round")[1]["phase_s"]
+        assert set(PHASES) - phase_s.keys() == ({"relay"} if transport == "hub" else set())
+        assert [seconds > 0 for seconds in phase_s["encode"]] == [True] * gateways
+        assert [seconds > 0 for seconds in phase_s["wire"]] == [True, *[transport == "hub"] * (gateways - 1)]
 
 
 @pytest.mark.parametrize("transport", ["gloo", "hub"])

@@ -8,6 +8,7 @@ from weakref import WeakValueDictionary, proxy
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
+from torchtitan_diloco.island.group import GATEWAY
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.rank_pool import RankPool
 from torchtitan_diloco.island.staging import Shards, Staged
@@ -17,6 +18,7 @@ from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat, whole
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.sharded import Extent, Handle, ShardedTensor
 from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
+from torchtitan_diloco.util import phases
 from torchtitan_diloco.util.runtime import in_background
 
 Gather = Callable[[], Concatenated]
@@ -35,6 +37,11 @@ class DataPath:
 
     def __init__(self, parameters: IslandParameters) -> None:
         self.parameters = parameters
+        self._gateways = [GATEWAY]
+
+    def take_phase_times(self) -> dict[phases.Phase, list[float]]:
+        """Return each gateway's seconds in each phase since the last call."""
+        return phases.by_gateway(phases.take(GATEWAY), self._gateways)
 
     def gateway_numel(self, fragment: Fragment) -> int:
         """Return how many of a fragment's flat values this rank holds. Any rank may call this."""
@@ -110,6 +117,7 @@ class BackgroundDataPath(DataPath):
         self._fragments = fragments
         self._pool = pool
         self._parts = parts or [()] * len(fragments)
+        self._gateways = sorted({GATEWAY, *(part.rank for each in parts for part in each)})
         self._shared = pool.share(proxy(self))  # a cycle would keep the model after the island has left
         self._last_job = completed()
         self._prefetched = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]  # flat tensor -> Future[Handle]

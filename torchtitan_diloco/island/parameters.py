@@ -27,6 +27,7 @@ from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import Concatenated, Flat
 from torchtitan_diloco.outer.sharded import Extent
+from torchtitan_diloco.util.phases import timed
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -196,6 +197,7 @@ class IslandParameters:
         """
         self.load(fragment, self.distribute(fragment, flat), alpha)
 
+    @timed("download")
     def stage(self, fragment: Fragment, only_sent: bool = False) -> Staged:
         """Start to copy this rank's shards to float32 host memory. ``only_sent`` omits replicas of a lower rank's shards."""
         shards = self._shards(fragment, self.group.rank, only_sent)
@@ -207,10 +209,12 @@ class IslandParameters:
         """Return uninitialized shards in the memory of ``stage``. Any thread may call this."""
         return self._staging.allocate(shapes)
 
+    @timed("upload")
     def upload(self, *shards: Shards) -> None:
         """Start to copy to the device what the next ``load`` or ``rebase`` will probably read."""
         self._staging.upload(*shards)
 
+    @timed("upload")
     @torch.no_grad()
     def load(self, fragment: Fragment, shards: Shards, alpha: float = 0.0) -> None:
         """Overwrite this rank's shards, or mix as in ``scatter``."""
@@ -219,6 +223,7 @@ class IslandParameters:
             for shard in self._shards(fragment, self.group.rank):
                 self._put(shard, values[shard.piece], alpha)
 
+    @timed("upload")
     @torch.no_grad()
     def rebase(self, fragment: Fragment, old: Shards, new: Shards, alpha: float = 0.0) -> None:
         """Move the progress made since ``old`` onto ``alpha * old + (1 - alpha) * new``.
@@ -242,6 +247,7 @@ class IslandParameters:
                     held.copy_(values.sub_(before.to(held.dtype)).add_(base))
                 self._move_masters(shard)
 
+    @timed("gather")
     def gather(
         self,
         fragment: Fragment,
@@ -253,6 +259,7 @@ class IslandParameters:
         """Gather shards into ``flat``: each gateway's range in ``parts``, or by default the whole on rank 0."""
         self._route(fragment, parts, True).transfer(channel or self.group.channel, shards, flat, gather=True)
 
+    @timed("scatter")
     def distribute(
         self,
         fragment: Fragment,

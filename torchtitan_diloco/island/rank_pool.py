@@ -11,12 +11,12 @@ import threading
 import traceback
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import as_completed
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -24,7 +24,8 @@ import torch.distributed as dist
 from torchtitan_diloco.errors import drop_tracebacks
 from torchtitan_diloco.island.group import GATEWAY, Channel
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.sharded import Buffer, Call, Handle, ShardedTensor
+from torchtitan_diloco.outer.sharded import Buffer, Call, Handle, Move, ShardedTensor
+from torchtitan_diloco.util import phases
 from torchtitan_diloco.util.runtime import end_training, in_background, start_thread
 
 TIMEOUT = timedelta(days=20)  # ranks are idle between slots; the watchdog and torchrun detect a lost rank
@@ -36,6 +37,25 @@ Results = dict[int, Any]
 """By rank."""
 
 
+class _Reply(NamedTuple):
+    """The end of a call: its results or its error, and the gateways' times since their last reply."""
+
+    results: Results
+    errors: list[Exception]
+    times: phases.Times
+
+
+class _Callback(NamedTuple):
+    """A rank's request to run one of the callbacks on rank 0."""
+
+    number: int
+    arguments: tuple[Any, ...]
+
+
+class CallbackFailed(Exception):
+    """A callback has raised an error, which stays on rank 0."""
+
+
 class RankPool:
     """Runs each call in its own thread, over a dedicated gloo group. Construct it on all ranks of the island.
 
@@ -44,11 +64,14 @@ class RankPool:
 
     Calls to several ranks are pickled once and passed down a tree, and their results come back the same way. A rank's
     threads and messages thus grow with the logarithm of the ranks. They share the interpreter lock with its training.
+
+    The ``gateways`` add the times of their phases to their replies, so rank 0 has those without further messages.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, gateways: Collection[int] = ()) -> None:
         self.rank, self.size = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
         self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
+        self._timed_as = self.rank if self.rank in gateways else None
         self._values: dict[int, Any] = {}
         self._stored = threading.Condition()
         self._keys, self._shared_keys, self._tags = (
@@ -132,26 +155,74 @@ class RankPool:
     def run(self, calls: Mapping[int, Call]) -> list[Any]:
         """Run one call per given rank, concurrently, and return the results in order. Raises the first error."""
         others = [rank for rank in calls if rank != self.rank]
-        with self._dropping:
-            dropped = {rank: _emptied(self._dropped[rank]) for rank in others}
-        body = _pickled(({rank: calls[rank] for rank in others}, dropped))
-        # Calls to a few ranks often carry a chunk of a payload, so they take the direct way.
+        body = self._body({rank: calls[rank] for rank in others})
+        # Calls to a few ranks take the direct way.
         is_direct = len(others) <= RADIX
         branches = {rank: [rank] for rank in others} if is_direct else branches_of(self.rank, others)
         results = self._spread(self.new_tag(), body, branches, calls.get(self.rank))
         return [results[rank] for rank in calls]
 
     def run_in_turn(self, calls: Mapping[int, Call], state: Any = None) -> list[Any]:
-        """Like ``run``, one rank after another. No call follows one that has failed.
+        """Like ``run``, for calls that return a last step, which the ranks then take one after another.
 
-        Each function takes ``state`` as a further argument, and returns the state for the next rank and its own result.
-        The ranks pass that on themselves, so rank 0 has no more to do than in ``run``.
+        Such a step takes ``state``, and returns the state for the next rank and its own result. The ranks pass that on
+        themselves, so rank 0 has no more to do than in ``run``. No step follows a rank that has failed.
         """
         turn = (RankPool._take_turn, self.itself, self.new_tag(), tuple(calls), state)
         return self.run({rank: (*turn, *call) for rank, call in calls.items()})
 
+    def run_with_callbacks(self, calls: Mapping[int, Call], *callbacks: Callable[..., Any]) -> None:
+        """Like ``run``, but each function also takes ``callbacks``, which run on rank 0 and must not block.
+
+        A callback's error ends the function that has called it. The first error is raised only after all calls have ended.
+        """
+        errors: list[Exception] = []
+
+        def run_one(rank: int, call: Call) -> None:
+            try:
+                if rank == self.rank:
+                    self._call(*call, *callbacks)
+                else:
+                    tag = self.new_tag()
+                    wrapped = (RankPool._call_with_callbacks, self.itself, tag, len(callbacks), *call)
+                    self._request(rank, tag, self._body({rank: wrapped}), [rank], callbacks)
+            except Exception as error:  # noqa: BLE001 - raised below
+                errors.append(error)
+
+        for future in [in_background(run_one, *each, name="rank-call") for each in calls.items()]:
+            future.result()
+        try:
+            if errors:
+                raise errors[0]
+        finally:
+            errors.clear()  # their tracebacks refer to this list, and to the buffers
+
+    def move(
+        self, target: torch.Tensor, source: torch.Tensor, moves: Sequence[Move], phase: phases.Phase | None
+    ) -> None:
+        """Send raw bytes between the ranks' parts of two uint8 tensors. A tensor that is not sharded is rank 0's."""
+        of_rank: dict[int, list[Move]] = {}
+        for move in moves:
+            for rank in {move.sender, move.receiver}:
+                of_rank.setdefault(rank, []).append(move)
+        tag = self.new_tag()
+        calls = {}
+        for rank, own in of_rank.items():
+            parts = [
+                tensor if rank == self.rank or isinstance(tensor, ShardedTensor) else None
+                for tensor in (target, source)
+            ]
+            calls[rank] = (RankPool._move_part, self.itself, tag, *parts, tuple(own), phase)
+        self.run(calls)
+
     def run_everywhere(self, *call: Any) -> list[Any]:
         return self.run(dict.fromkeys(range(self.size), call))
+
+    def _body(self, calls: Mapping[int, Call]) -> bytes:
+        """Pickle calls to other ranks, with the keys whose values those may free."""
+        with self._dropping:
+            dropped = {rank: _emptied(self._dropped[rank]) for rank in calls}
+        return _pickled((calls, dropped))
 
     def _drop(self, key: int) -> None:
         if key not in self._owned:
@@ -186,23 +257,80 @@ class RankPool:
         self, tag: int, order: tuple[int, ...], state: Any, function: Callable[..., Any], *arguments: Any
     ) -> Any:
         place = order.index(self.rank)
-        received = self._receive(order[place - 1], tag) if place else [state]
         passed = []  # stays empty after a failure, which ends the later ranks' waits
         try:
+            try:
+                last_step = function(*arguments)
+            finally:  # the previous rank's message must be taken in any case
+                received = self._receive(order[place - 1], tag) if place else [state]
             if not received:
                 return None
-            state, result = function(*arguments, *received)
+            state, result = last_step(*received)
             passed.append(state)
             return result
         finally:
             if self.rank != order[-1]:
                 self._send(passed, order[place + 1], tag)
 
-    def _request(self, child: int, tag: int, body: bytes, ranks: list[int]) -> Results:
+    def _call_with_callbacks(
+        self, tag: int, count: int, function: Callable[..., Any], *arguments: Any
+    ) -> None:
+        asking = threading.Lock()
+
+        def call_back(number: int, *values: Any) -> Any:
+            with asking:
+                self._send(_Callback(number, values), GATEWAY, tag)
+                answers = self._receive(GATEWAY, tag)
+            if not answers:
+                raise CallbackFailed
+            return answers[0]
+
+        function(*arguments, *(partial(call_back, number) for number in range(count)))
+
+    def _move_part(
+        self,
+        tag: int,
+        target: torch.Tensor,
+        source: torch.Tensor,
+        moves: Sequence[Move],
+        phase: phases.Phase | None,
+    ) -> None:
+        channel = self.channel(tag)
+        with phases.timed(phase) if phase else nullcontext():
+            transfers = []
+            for move in moves:
+                if move.sender != self.rank:
+                    transfers.append(channel.receive(target[move.target], move.sender))
+                elif move.receiver != self.rank:
+                    transfers.append(channel.send(source[move.source], move.receiver))
+            for move in moves:
+                if move.sender == move.receiver:
+                    target[move.target] = source[move.source]
+            for transfer in transfers:
+                transfer.wait()
+
+    def _request(
+        self,
+        child: int,
+        tag: int,
+        body: bytes,
+        ranks: list[int],
+        callbacks: Sequence[Callable[..., Any]] = (),
+    ) -> Results:
         with self._sending[child]:
             self._send((tag, body, ranks), child, REQUESTS)
-        results: Results
-        results, errors = self._receive(child, tag)
+        errors = []
+        while isinstance(message := self._receive(child, tag), _Callback):
+            answers = []
+            try:
+                answers.append(callbacks[message.number](*message.arguments))
+            except Exception as error:  # noqa: BLE001 - raised when the call has ended
+                errors.append(drop_tracebacks(error))
+            self._send(answers, child, tag)
+        phases.collect(message.times)
+        results: Results = message.results
+        errors = (errors or message.errors)[:1]
+        del message
         if errors:
             raise errors.pop()  # in a local variable, the error would form a cycle with its traceback
         return results
@@ -224,13 +352,14 @@ class RankPool:
                 own = calls[self.rank]
                 for key in dropped[self.rank]:
                     self._values.pop(key, None)
-            self._send((self._spread(tag, body, branches_of(self.rank, ranks), own), []), caller, tag)
+            results = self._spread(tag, body, branches_of(self.rank, ranks), own)
+            self._send(_Reply(results, [], phases.take(self._timed_as)), caller, tag)
         except Exception as error:  # noqa: BLE001 - raised on rank 0
             if not hasattr(error, "failed_rank"):  # otherwise it only passes through this rank
                 error.failed_rank = self.rank  # type: ignore[attr-defined]
                 error.add_note(f"on rank {self.rank}: {traceback.format_exc()}")
             with suppress(RuntimeError):  # as in ``_serve``
-                self._send((None, [_picklable(error)]), caller, tag)
+                self._send(_Reply({}, [_picklable(error)], {}), caller, tag)
             drop_tracebacks(error)  # a future of ``_spread`` may hold it
 
     def _resolve(self, argument: Any) -> Any:

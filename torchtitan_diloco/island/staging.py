@@ -18,6 +18,7 @@ from torch.distributed.tensor import DTensor
 
 from torchtitan_diloco.island import pinned
 from torchtitan_diloco.outer.fragments import Piece
+from torchtitan_diloco.util.phases import timed
 
 Shards = Mapping[Piece, torch.Tensor]
 """One rank's values of a fragment. They are in host memory, unless ``Staging.reading`` has yielded them."""
@@ -184,6 +185,7 @@ class Staging:
         return event
 
 
+@timed("download")
 def _await(event: Any, device: torch.device) -> None:
     with torch.accelerator.device_index(device.index):  # a new thread would create a context on device 0
         event.synchronize()

@@ -26,15 +26,23 @@ class TokenBucket:
         self._level = self._burst
         self._at = clock()
 
+    @property
+    def is_limited(self) -> bool:
+        return self._rate > 0
+
     def take(self, size: int) -> None:
         """Block until ``size`` bytes may be sent. Any excess over the burst size delays the next call."""
-        if self._rate <= 0:
-            return
+        if wait_s := self.reserve(size):
+            self._sleep(wait_s)
+
+    def reserve(self, size: int) -> float:
+        """Like ``take``, but return the seconds that the caller must wait."""
+        if not self.is_limited:
+            return 0.0
         with self._lock:
             now = self._clock()
             self._level = min(self._burst, self._level + (now - self._at) * self._rate)
             self._at = now
-            wait = max(0.0, -self._level / self._rate)
+            wait_s = max(0.0, -self._level / self._rate)
             self._level -= size
-        if wait > 0:
-            self._sleep(wait)
+        return wait_s

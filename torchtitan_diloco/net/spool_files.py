@@ -366,11 +366,12 @@ def read_file(path: Path, limit: int) -> bytes:
     return data
 
 
-def read_into(path: Path, into: memoryview) -> None:
-    """Fill ``into`` with the bytes of a part. Raises Damaged or OSError."""
+def read_into(path: Path, into: memoryview, start: int = 0) -> None:
+    """Fill ``into`` with the bytes of a part from ``start`` on. Raises Damaged or OSError."""
     with _open(path) as file:
-        if file.readinto(into) != len(into) or file.read(1):
-            raise Damaged(f"{path} is not {len(into)} bytes long")
+        file.seek(start)
+        if file.readinto(into) != len(into):
+            raise Damaged(f"{path} is shorter than {start + len(into)} bytes")
 
 
 def read_piece(path: Path, start: int, stop: int) -> bytes:

@@ -31,7 +31,12 @@ class Checksum:
 
     def digest(self) -> str:
         """Return the checksum in the format of the function ``digest``."""
-        return hashlib.sha256(self._state.digest()).hexdigest()
+        return digest_of_checksum(self._state.digest())
+
+
+def digest_of_checksum(checksum: bytes) -> str:
+    """Return the ``digest`` of the values with this XXH3-128."""
+    return hashlib.sha256(checksum).hexdigest()
 
 
 def digest(flat: torch.Tensor) -> str:

@@ -1,16 +1,18 @@
 """Rank 0's proxies for flat tensors whose bytes are spread over the island's gateways."""
 
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, NamedTuple, Protocol
 
 import torch
 
 from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.util.phases import Phase
 
-CHUNK = 4 << 20  # bytes per message when values pass through rank 0
+WINDOW = 32 << 20  # bytes that rank 0 holds of a tensor which only passes through it
 
 Call = tuple[Any, ...]
 """A picklable function, followed by its arguments."""
@@ -31,6 +33,28 @@ class Buffer(NamedTuple):
     dtype: torch.dtype
 
 
+class Span(NamedTuple):
+    """Bytes ``start : stop`` of a flat tensor, which lie in the part of ``rank`` from byte ``at`` on."""
+
+    start: int
+    stop: int
+    rank: int
+    at: int
+
+    def place(self, start: int, stop: int) -> slice:
+        """Return where a range within this span lies in the part."""
+        return slice(self.at + start - self.start, self.at + stop - self.start)
+
+
+class Move(NamedTuple):
+    """A range of bytes on its way from the sender's part of one tensor to the receiver's part of another."""
+
+    sender: int
+    source: slice
+    receiver: int
+    target: slice
+
+
 class Ranks(Protocol):
     """Runs functions on the island's ranks; see ``island.rank_pool.RankPool``."""
 
@@ -39,6 +63,12 @@ class Ranks(Protocol):
     def run(self, calls: Mapping[int, Call]) -> list[Any]: ...
 
     def run_in_turn(self, calls: Mapping[int, Call], state: Any = None) -> list[Any]: ...
+
+    def run_with_callbacks(self, calls: Mapping[int, Call], *callbacks: Callable[..., Any]) -> None: ...
+
+    def move(
+        self, target: torch.Tensor, source: torch.Tensor, moves: Sequence[Move], phase: Phase | None
+    ) -> None: ...
 
 
 class Extent(NamedTuple):
@@ -90,6 +120,16 @@ class ShardedTensor(torch.Tensor):
             sizes[rank] += stop - start
         return sizes
 
+    @cached_property
+    def spans(self) -> list[Span]:
+        """The extents with their places in the parts, in the order of the bytes."""
+        held: Counter[int] = Counter()
+        spans = []
+        for rank, start, stop in self.extents:
+            spans.append(Span(start, stop, rank, held[rank]))
+            held[rank] += stop - start
+        return sorted(spans)
+
     def part(self, rank: int) -> Buffer:
         return Buffer(self.handle, self.part_sizes[rank], self.dtype)
 
@@ -109,74 +149,68 @@ def map_ranges[T](function: Callable[..., T], tensor: torch.Tensor, *arguments: 
     return tensor.ranks.run({e.rank: (function, tensor, e.start // size, *arguments) for e in tensor.extents})
 
 
-def visit_bytes[T](
-    tensor: torch.Tensor, start: int, stop: int, visit: Callable[[int, memoryview], T]
-) -> list[T]:
-    """Call ``visit(offset, memory)`` for bytes ``start : stop`` of a flat tensor, on the ranks that hold them.
+def spans_of(tensor: torch.Tensor, ranges: Iterable[tuple[int, int]]) -> Iterator[Span]:
+    """Split byte ranges of a flat tensor where its extents end. A plain tensor is rank 0's part."""
+    spans = tensor.spans if isinstance(tensor, ShardedTensor) else [Span(0, tensor.nbytes, 0, 0)]
+    for start, stop in ranges:
+        number = bisect_right(spans, start, key=lambda span: span.stop)
+        while number < len(spans) and (low := max(start, spans[number].start)) < stop:
+            span = spans[number]
+            high = min(stop, span.stop)
+            yield Span(low, high, span.rank, span.place(low, high).start)
+            number += 1
 
-    The calls run one at a time, and none follows one that has failed. The results are in the order of their offsets.
+
+def memory_of(tensor: torch.Tensor) -> memoryview:
+    """Return the bytes of a flat tensor that is not sharded, without a copy."""
+    return tensor.view(torch.uint8).numpy().data
+
+
+def copy_bytes(
+    target: torch.Tensor, source: torch.Tensor, shift: int = 0, phase: Phase | None = None
+) -> torch.Tensor:
+    """Copy between flat tensors of which at least one is sharded, for all ranks at once. Return ``target``.
+
+    Args:
+        shift: Byte ``i`` of the source becomes byte ``i + shift`` of the target, where both exist.
+        phase: The phase of a sync for which each rank's time counts.
     """
-    if not isinstance(tensor, ShardedTensor):
-        return [visit(start, _memory(tensor)[start:stop])]
-    held: dict[int, int] = {}  # bytes of each rank's earlier extents
-    ranges: dict[int, dict[int, slice]] = {}  # by rank and offset, the places in that rank's part
-    for rank, first, end in tensor.extents:
-        shift = held.get(rank, 0) - first
-        held[rank] = end + shift
-        if (low := max(start, first)) < (high := min(stop, end)):
-            ranges.setdefault(rank, {})[low] = slice(low + shift, high + shift)
-    calls = {rank: (_visit, tensor, places, visit) for rank, places in ranges.items()}
-    results = {
-        offset: each for of_rank in tensor.ranks.run_in_turn(calls) for offset, each in of_rank.items()
-    }
-    return [results[offset] for offset in sorted(results)]
+    sharded = source if isinstance(source, ShardedTensor) else target
+    assert isinstance(sharded, ShardedTensor)
+    moves = []
+    for old in spans_of(source, [(max(0, -shift), target.nbytes - shift)]):
+        for new in spans_of(target, [(old.start + shift, old.stop + shift)]):
+            place = old.place(new.start - shift, new.stop - shift)
+            moves.append(Move(old.rank, place, new.rank, new.place(new.start, new.stop)))
+    if moves:
+        sharded.ranks.move(target.view(torch.uint8), source.view(torch.uint8), moves, phase)
+    return target
 
 
-def read_bytes(tensor: torch.Tensor, start: int, stop: int) -> memoryview:
+def read_bytes(tensor: torch.Tensor, start: int, stop: int, phase: Phase | None = None) -> memoryview:
     """Return a byte range, without a copy unless the tensor is sharded."""
     if not isinstance(tensor, ShardedTensor):
-        return _memory(tensor)[start:stop]
-    return memoryview(b"".join(visit_bytes(tensor, start, stop, _read)))
-
-
-def chunks_of(tensor: torch.Tensor) -> Iterator[memoryview]:
-    """Yield a flat tensor's bytes in order. Of a sharded tensor, this rank holds one chunk at a time."""
-    for start in range(0, tensor.nbytes, CHUNK):
-        yield read_bytes(tensor, start, start + CHUNK)
+        return memory_of(tensor)[start:stop]
+    copy = buffer_pool.empty(len(range(tensor.nbytes)[start:stop]), torch.uint8)
+    return memory_of(copy_bytes(copy, tensor, -start, phase))
 
 
 def write_bytes(tensor: torch.Tensor, start: int, chunk: bytes) -> None:
     """Overwrite a byte range of a flat tensor, sharded or not."""
-    visit_bytes(tensor, start, start + len(chunk), partial(_write, chunk, start))
+    if not isinstance(tensor, ShardedTensor):
+        memory_of(tensor)[start : start + len(chunk)] = chunk
+    elif chunk:
+        copy_bytes(tensor, torch.frombuffer(bytearray(chunk), dtype=torch.uint8), start)
 
 
-def copy_bytes(target: torch.Tensor, source: torch.Tensor) -> torch.Tensor:
-    """Copy between flat tensors of equal size, sharded or not, through this rank. Return ``target``."""
-    for start in range(0, source.nbytes, CHUNK):
-        write_bytes(target, start, bytes(read_bytes(source, start, start + CHUNK)))
-    return target
+def chunks_of(tensor: torch.Tensor) -> Iterator[memoryview]:
+    """Yield a flat tensor's bytes in order. Of a sharded tensor, this rank holds one ``WINDOW`` at a time."""
+    for start in range(0, tensor.nbytes, WINDOW):
+        yield read_bytes(tensor, start, start + WINDOW, "relay")
 
 
 def unsharded(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor's values in this rank's memory."""
     if not isinstance(tensor, ShardedTensor):
         return tensor
-    return copy_bytes(buffer_pool.empty(tensor.numel(), tensor.dtype), tensor)
-
-
-def _memory(tensor: torch.Tensor) -> memoryview:
-    return tensor.view(torch.uint8).numpy().data
-
-
-def _visit[T](
-    part: torch.Tensor, places: Mapping[int, slice], visit: Callable[[int, memoryview], T], state: None
-) -> tuple[None, dict[int, T]]:
-    return state, {offset: visit(offset, _memory(part)[place]) for offset, place in places.items()}
-
-
-def _read(offset: int, memory: memoryview) -> bytes:
-    return bytes(memory)
-
-
-def _write(chunk: bytes, start: int, offset: int, memory: memoryview) -> None:
-    memory[:] = memoryview(chunk)[offset - start : offset - start + len(memory)]
+    return copy_bytes(buffer_pool.empty(tensor.numel(), tensor.dtype), tensor, phase="relay")

@@ -8,6 +8,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
+import numpy as np
 import torch
 
 from torchtitan_diloco.outer.budget import AgreedBudget, ending, highest_budget, is_spent, merged_tokens
@@ -50,11 +51,13 @@ from torchtitan_diloco.outer.merge.rules import ConsensusSums
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.base import Average, CarriedStep, OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
+from torchtitan_diloco.outer.partial_checksum import PartialChecksum
 from torchtitan_diloco.outer.registry import PluginError
 from torchtitan_diloco.outer.samples.assignment import Holds, split
 from torchtitan_diloco.outer.samples.leases import Leases, Request
 from torchtitan_diloco.outer.slots import MOMENTS, SlotClock
 from torchtitan_diloco.outer.tensor_files import offload
+from torchtitan_diloco.util.phases import timed
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +157,7 @@ class StateStorage:
     def digest(self, anchor: torch.Tensor) -> str:
         return digest(anchor)
 
+    @timed("merge")
     def outer_step(self, optimizer: OuterOptimizer, state: FragmentState, merged: Merged) -> OuterStepResult:
         delta = merged.delta
         new = {name: buffer_pool.empty(delta.numel(), delta.dtype) for name in optimizer.state_names}
@@ -525,12 +529,23 @@ def _update_rules(optimizer: OuterOptimizer, start: int, stop: int) -> Iterator[
                 yield slice(low + part.start, low + part.stop), at_its_rate
 
 
+class _OrderedChecksum:
+    """Takes the tiles of a whole fragment from several threads, and hashes them in their order."""
+
+    def __init__(self) -> None:
+        self.checksum = Checksum()
+        self._turns = Turns()
+
+    def add(self, first: int, values: np.ndarray) -> None:
+        with self._turns.take(first, len(values)):
+            self.checksum.add(values)
+
+    def cancel(self) -> None:
+        self._turns.cancel()
+
+
 def step_into(
-    new: dict[str, torch.Tensor],
-    optimizer: OuterOptimizer,
-    state: FragmentState,
-    merged: Merged,
-    first: int = 0,
+    new: dict[str, torch.Tensor], optimizer: OuterOptimizer, state: FragmentState, merged: Merged
 ) -> OuterStepResult:
     """Finish the merge, take the outer step and hash both results, on all threads.
 
@@ -538,6 +553,39 @@ def step_into(
 
     Args:
         new: Receives the optimizer's new state, such as the momentum.
+    """
+    of_delta = _OrderedChecksum()
+    of_anchor = _OrderedChecksum()
+    norms, finite = step_tiles(new, optimizer, state, merged, of_delta, of_anchor)
+    momentum = new.pop(MOMENTUM_BUFFER, None)
+    extra = {**new, **merged.moments}
+    for tensor in extra.values():  # the islands must agree on these too
+        of_delta.checksum.add(tensor.numpy())
+        finite &= is_finite(tensor)
+    return OuterStepResult(
+        anchor=merged.delta,
+        momentum=momentum,
+        digest=of_anchor.checksum.digest(),
+        merged=of_delta.checksum.hex(),
+        finite=finite,
+        extra=extra,
+        consensus=merged.consensus,
+        norms=norms,
+    )
+
+
+def step_tiles(
+    new: Mapping[str, torch.Tensor],
+    optimizer: OuterOptimizer,
+    state: FragmentState,
+    merged: Merged,
+    delta_checksum: _OrderedChecksum | PartialChecksum,
+    anchor_checksum: _OrderedChecksum | PartialChecksum,
+    first: int = 0,
+) -> tuple[StepNorms, bool]:
+    """Do the work of ``step_into`` on each tile. Return the norms, and whether the new anchor is finite.
+
+    Args:
         first: The offset of the tensors in their fragment, if they hold only a part of it.
     """
     values = merged.delta
@@ -545,11 +593,6 @@ def step_into(
     old = {name: tensor for name, tensor in state.buffers().items() if name in new}
     # Whole tensors are stepped one by one, each on all of torch's threads, which bounds their temporaries.
     tiles = [(slice(0, merged.whole().numel()), [])] if optimizer.whole_tensors else merged.take_tiles()
-    delta_checksum = Checksum()
-    anchor_checksum = Checksum()
-    # Each checksum must see the tiles in order.
-    delta_turns = Turns()
-    anchor_turns = Turns()
 
     def merge_step_and_hash(number: int) -> tuple[StepNorms, bool]:
         # These are fused, so that a tile passes through memory once and stays in the CPU's cache.
@@ -558,8 +601,7 @@ def step_into(
         try:
             for merge in merges:
                 merge()  # ``Plan.sum_tile`` writes the weighted mean of the islands' deltas to values[tile]
-            with delta_turns.take(number):
-                delta_checksum.add(array[tile])
+            delta_checksum.add(tile.start, array[tile])
             for part, rule in _update_rules(optimizer, first + tile.start, first + tile.stop):
                 here = slice(part.start - first, part.stop - first)
                 measured = rule.measured_update(
@@ -570,11 +612,10 @@ def step_into(
                     state.version + 1,
                 )
                 norms.add(measured)
-            with anchor_turns.take(number):
-                anchor_checksum.add(array[tile])
+            anchor_checksum.add(tile.start, array[tile])
         except BaseException:
-            delta_turns.cancel()
-            anchor_turns.cancel()
+            delta_checksum.cancel()
+            anchor_checksum.cancel()
             raise
         # If the anchor's change is finite, so is the new anchor.
         return norms, math.isfinite(norms.update_sq) or is_finite(values[tile])
@@ -584,22 +625,7 @@ def step_into(
     for tile_norms, is_tile_finite in spread(merge_step_and_hash, range(len(tiles)), values.numel()):
         norms.add(tile_norms)
         finite &= is_tile_finite
-
-    momentum = new.pop(MOMENTUM_BUFFER, None)
-    extra = {**new, **merged.moments}
-    for tensor in extra.values():  # the islands must agree on these too
-        delta_checksum.add(tensor.numpy())
-        finite &= is_finite(tensor)
-    return OuterStepResult(
-        anchor=values,
-        momentum=momentum,
-        digest=anchor_checksum.digest(),
-        merged=delta_checksum.hex(),
-        finite=finite,
-        extra=extra,
-        consensus=merged.consensus,
-        norms=norms,
-    )
+    return norms, finite
 
 
 def is_over(run: Mapping[str, Any], clock: SlotClock | None) -> bool:

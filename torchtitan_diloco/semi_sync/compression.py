@@ -18,6 +18,7 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.jit import want_outer_step, warm_up
 from torchtitan_diloco.outer.kernels.tiles import Values, whole
+from torchtitan_diloco.util.phases import timed
 
 
 def compile_kernels(sizes: Sequence[int]) -> None:
@@ -73,6 +74,7 @@ class Compressor:
         )
         compile_kernels([fragment.numel for fragment in fragments])
 
+    @timed("encode")
     def encode(self, fragment: int, slot: int, delta: Values, **moments: torch.Tensor) -> torch.Tensor:
         """Encode a float32 delta, which may be overwritten, and the slot's moments as a uint8 payload.
 

@@ -263,6 +263,7 @@ def trace_round(
     state: FragmentState,
     outcome: Outcome,
     stall_s: float,
+    path: DataPath,
     **more: float,
 ) -> None:
     """Record a slot's outcome. ``state`` is the fragment's state after the slot."""
@@ -280,6 +281,7 @@ def trace_round(
         bytes_received=outcome.bytes_received,
         exchange_s=outcome.exchange_s,
         stall_s=stall_s,
+        phase_s=path.take_phase_times(),
         committed=committed,
         digest=state.digest,
         total_tokens=state.tokens,

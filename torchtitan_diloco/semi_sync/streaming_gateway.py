@@ -359,6 +359,7 @@ class StreamingGateway:
             state,
             outcome,
             stall_s,
+            self._loop.data_path,
             **round_fields(submission.measured.result().report),
             **fields,
         )

@@ -25,9 +25,9 @@ from torchtitan_diloco.outer.sharded import (
     copy_bytes,
     map_parts,
     read_bytes,
-    visit_bytes,
+    write_bytes,
 )
-from torchtitan_diloco.semi_sync.gateways.storage import ShardedChecksum
+from torchtitan_diloco.semi_sync.gateways.storage import hashed
 from torchtitan_diloco.util.runtime import in_background
 
 SIZE = 7
@@ -86,10 +86,14 @@ def fail_or_wait(failing: int, dies: bool) -> None:
 VISITED: list[int] = []
 
 
-def visit_or_fail(offset: int, memory: memoryview) -> None:
-    VISITED.append(offset)
-    if offset == 40:
+def take_turn_or_fail(failing: int):
+    def last_step(count: int) -> tuple[int, None]:
+        VISITED.append(count)
+        return count + 1, None
+
+    if dist.get_rank() == failing:
         raise TimeoutError("injected")
+    return last_step
 
 
 def visited() -> list[int]:
@@ -102,9 +106,11 @@ def drive(pool: RankPool) -> dict:
     parts = [Extent(rank, 10 * place, 10 * place + 10) for place, rank in enumerate((6, 3, 0, 5, 1, 2))]
     tensor = copy_bytes(ShardedTensor.floats(pool, parts), values)
     assert read_bytes(tensor, 7, 230) == expected[7:230]
-    assert ShardedChecksum().add(tensor).add(tensor).hex() == xxhash.xxh3_128_hexdigest(2 * expected)
+    assert hashed(tensor, hashed(tensor)).checksum() == xxhash.xxh3_128_digest(2 * expected)
+    write_bytes(tensor, 35, b"0123456789")
+    assert read_bytes(tensor, 30, 999) == expected[30:35] + b"0123456789" + expected[45:]
     with pytest.raises(TimeoutError, match="injected"):
-        visit_bytes(tensor, 0, tensor.nbytes, visit_or_fail)
+        pool.run_in_turn(dict.fromkeys((6, 3, 0, 5), (take_turn_or_fail, 0)), 0)
     found = {
         "all": pool.run_everywhere(own_rank),
         "without the parent": pool.run({rank: (own_rank, 10 * rank) for rank in (6, 2, 5, 1, 3)}),
@@ -187,7 +193,7 @@ def test_calls_results_errors_and_frees_pass_through_the_tree(tmp_path: Path):
         "all": list(range(SIZE)),
         "without the parent": [66, 22, 55, 11, 33],
         "sizes": [10] * 6,
-        "visited": [[], [], [], [40], [], [], [0]],
+        "visited": [[], [], [], [1], [], [], [0]],
         "stored": [2, 2, 2, 2, 1, 2, 2],
         "stored later": [1] * SIZE,
         "notes": ["on rank 6"],

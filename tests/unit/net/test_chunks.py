@@ -2,10 +2,14 @@
 
 from collections.abc import Iterator
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
+import torch
 
+from torchtitan_diloco.net import chunks as module
 from torchtitan_diloco.net.chunks import Chunks, Unreachable
+from torchtitan_diloco.outer.sharded import Span
 
 KIB, MIB = 1 << 10, 1 << 20
 
@@ -44,3 +48,14 @@ def test_a_fixed_body_limit_is_probed_rarely(chunks: Chunks) -> None:
     chunks.each(send, [(0, 128 * MIB)])
     assert sent == list(range(0, 128 * MIB, 256 * KIB))
     assert refused == [16, 48, 112, 240, 496]
+
+
+@pytest.mark.parametrize(("gateways", "expected"), [(1, 4 * MIB), (2, 2 * MIB), (16, MIB)])
+def test_on_a_slow_link_a_chunk_shrinks_at_most_to_a_gateways_share(gateways, expected, monkeypatch) -> None:
+    sizes: list[int] = []
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: sum(sizes) / (512 * KIB)))
+    part = torch.empty(12 * MIB, dtype=torch.uint8)
+    request = lambda start, memory: sizes.append(len(memory))
+    with closing(Chunks(1, "test")) as chunks:
+        chunks._transfer_part(part, [Span(0, len(part), 0, 0)], request, gateways, lambda start, stop: None)
+    assert sizes == [4 * MIB] + [expected] * (8 * MIB // expected)

@@ -11,12 +11,10 @@ from torchtitan_diloco.config.schema.semi_sync import CodecConfig, MergeConfig, 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.sharding import boxes_of_range
 from torchtitan_diloco.outer.codec import noise_seed, registered
-from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.kernels.tiles import Flat
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.semi_sync.compression import Compressor
-from torchtitan_diloco.semi_sync.gateways import storage
 from torchtitan_diloco.semi_sync.gateways.build import gateway_ranks
 from torchtitan_diloco.semi_sync.gateways.storage import decode_part, divide, encode_part, encoded_extents
 
@@ -57,7 +55,7 @@ def test_parts_encode_and_decode_like_the_whole(codec, islands, moment, fragment
         values, encoded = {"delta": delta[here], "exp_avg": exp_avg[here]}, torch.empty_like(expected)
         encode_part(sent, part, values, encoded, noise_seed("run", 0, 0, 0), keep_error=False)
         assert torch.equal(encoded, expected)
-        decode_part(received, part, values, [bytes_of(result, received, parts, part)], None)
+        decode_part(received, part, values, [bytes_of(result, received, parts, part)], None).whole()
         for name, whole in {"delta": merged.delta, **merged.moments}.items():
             assert torch.equal(values[name], whole[here])
 
@@ -74,7 +72,7 @@ def test_parts_decode_an_exact_result_like_the_whole(wire, fragments):
     for part in parts:
         mine = bytes_of(result, merger.segments_of_size(0, 0, True, result.nbytes), parts, part)
         values = {"delta": torch.empty(part.stop - part.start)}
-        decode_part(merger.segments(0, 0, result=True), part, values, [mine], weights)
+        decode_part(merger.segments(0, 0, result=True), part, values, [mine], weights).whole()
         assert torch.equal(values["delta"], merger.decode(0, result).whole()[part.start : part.stop])
 
 
@@ -84,19 +82,6 @@ def test_boxes_cover_every_flat_range_in_order(shape):
     for start, stop in itertools.product(range(tensor.numel() + 1), repeat=2):
         found = [v for box in boxes_of_range(shape, start, stop) for v in box.of(tensor).flatten().tolist()]
         assert found == list(range(start, stop))
-
-
-@pytest.mark.parametrize("sizes", [[1], [3, 0, 50], [64, 1, 256], [1000, 7, 5000]])
-def test_a_passed_hash_state_gives_the_checksum_of_the_whole(sizes):
-    values, whole, state = (
-        torch.arange(sum(sizes), dtype=torch.float32),
-        Checksum(),
-        bytes(storage.HASH_STATE_BYTES),
-    )
-    whole.add(values.numpy())
-    for part in values.split(sizes):
-        state, (_, found) = storage._hash_part(part, state)
-    assert found.hex() == whole.hex()
 
 
 def test_gateways_are_spread_over_the_nodes():

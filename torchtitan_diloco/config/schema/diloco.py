@@ -316,7 +316,8 @@ class TransportConfig:
     streams: Annotated[
         int | None, between(1, 64), Agreed("both ends of a link must split payloads identically")
     ] = None
-    """Parallel connections per fragment payload; absent = 1 between islands (gloo), 8 in each direction to the hub."""
+    """Parallel connections per fragment payload; absent = 1 between islands (gloo), 8 in each direction between
+    each gateway and the hub."""
     urls: Annotated[list[str], URLS] = field(default_factory=list)
     """Hub addresses (`http://HOST:PORT`) for kind "hub", in failover order; `run` starts a hub and fills this in."""
     ca_file: str = ""

@@ -310,7 +310,7 @@ class PeerClient:
         """Create a client that fails after ``timeout_s`` without receiving a byte."""
         self._arguments = url, ticket, timeout_s
         self._client = peer_client(ticket, timeout_s, base_url=url)
-        self._chunks = Chunks(STREAMS, "heal")
+        self._chunks = Chunks(STREAMS, "heal", in_turn=True)  # the peer serves all from its rank 0
         self._payloads = DirectTransport(None, STREAMS)
         self._key = ""
 

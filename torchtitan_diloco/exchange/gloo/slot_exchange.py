@@ -35,6 +35,7 @@ from torchtitan_diloco.outer.outage import STUCK_S
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterStep
+from torchtitan_diloco.util.phases import timed
 from torchtitan_diloco.util.runtime import end_training_unless, start_thread, threading, time
 
 logger = logging.getLogger(__name__)
@@ -123,7 +124,7 @@ class SlotExchange:
     def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:
         self._offered[header.slot] = time.monotonic(), header
         self.traffic.open(header.slot)
-        self._events.put(partial(self._protocol.offer, header, unsharded(payload), outer_step))
+        self._events.put(partial(self._protocol.offer, header, unsharded(payload), outer_step, payload))
 
     @property
     def has_offers(self) -> bool:
@@ -347,7 +348,8 @@ class SlotExchange:
             first = transfer.members[0]  # serves the store
             if (peer := self._peer(first)) is None:
                 raise RuntimeError(f"island {first.island} is gone")
-            payloads = self.data_plane.exchange(self._me, transfer, peer.store)
+            with timed("wire"):
+                payloads = self.data_plane.exchange(self._me, transfer, peer.store)
         except RuntimeError as error:
             reason = first_line(error)
             logger.warning("payload transfer of slot %d failed: %s", transfer.attempt[0], reason)

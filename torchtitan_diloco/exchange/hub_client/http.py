@@ -39,10 +39,9 @@ from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tokens import TokenFile
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.sharded import visit_bytes
 from torchtitan_diloco.util.runtime import threading
 
-STREAMS = 8  # default number of payload connections
+STREAMS = 8  # default number of a gateway's payload connections in each direction
 REQUEST_S = 10.0  # for a message
 SERVERS = 32  # to which a client keeps a connection: the hub and its workers
 
@@ -109,7 +108,7 @@ class HubLink:
 
     Args:
         config: Lists the addresses of one hub; the first that responds is used.
-        streams: Number of payload connections in each direction.
+        streams: Number of each gateway's payload connections in each direction.
         pace: Upload rate limit.
     """
 
@@ -144,7 +143,7 @@ class HubLink:
         self._downloads = Chunks(streams, "hub-download")
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Unpickle as another gateway's own link, which transfers its chunks. Rank 0 schedules and rate-limits them."""
+        """Unpickle as another gateway's own link, which transfers its chunks."""
         return _gateway_link, (self._arguments, self._at, self._epoch)
 
     @property
@@ -187,13 +186,7 @@ class HubLink:
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
     ) -> None:  # fmt: skip
         """Upload the byte ranges, reporting sent bytes to ``moved``. Raises Unreachable or RequestError."""
-
-        def send(start: int, stop: int) -> None:
-            self._pace.take(stop - start)
-            visit_bytes(data, start, stop, partial(self._put_chunk, path, query))
-            moved(stop - start)
-
-        self._uploads.each(send, ranges)
+        self._uploads.send(data, ranges, partial(self._put_chunk, path, query), moved, self._pace)
 
     def _put_chunk(self, path: str, query: dict[str, int], start: int, chunk: memoryview) -> None:
         where = {"offset": start, **query}

@@ -40,7 +40,6 @@ from torchtitan_diloco.net.hub_protocol import (
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import (
     NOTE,
-    PIECE,
     Damaged,
     Inbox,
     Message,
@@ -48,13 +47,14 @@ from torchtitan_diloco.net.spool_files import (
     Outbox,
     folders,
     read_into,
-    read_piece,
     reply_key,
 )
 from torchtitan_diloco.net.tokens import TokenFile, is_same_proof, proof_of
+from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_bytes
+from torchtitan_diloco.outer.sharded import WINDOW, ShardedTensor, chunks_of, copy_bytes, memory_of
 from torchtitan_diloco.outer.slots import Pace
+from torchtitan_diloco.util.phases import timed
 from torchtitan_diloco.util.runtime import threading, time
 
 ASK_S = 2.0  # wait for a response before reporting it as pending
@@ -195,6 +195,7 @@ class SpoolLink:
         """Send a heartbeat through ``ask``; files need no hedging."""
         return self.ask("POST", "/beat", body)
 
+    @timed("wire")
     def put(
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
     ) -> None:  # fmt: skip
@@ -220,6 +221,7 @@ class SpoolLink:
             raise Unreachable(f"{self.url}: {error}") from error
         moved(data.numel())
 
+    @timed("wire")
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
         """Fill the buffer from a received message. Raises Unreachable."""
         route, name, *rest = path.strip("/").split("/")
@@ -676,13 +678,16 @@ def _read_attached(message: Message | None, label: str, into: Upload, what: str)
 
 def read_part(path: Path, into: torch.Tensor) -> None:
     """Fill a flat uint8 tensor, sharded or not, with a part's bytes. Raises Damaged or OSError."""
-    if not isinstance(into, ShardedTensor):
-        read_into(path, into.numpy().data)
-    elif path.lstat().st_size != into.nbytes:
+    if path.lstat().st_size != into.nbytes:
         raise Damaged(f"{path} is not {into.nbytes} bytes long")
-    else:
-        for start in range(0, into.nbytes, PIECE):
-            write_bytes(into, start, read_piece(path, start, min(start + PIECE, into.nbytes)))
+    if not isinstance(into, ShardedTensor):
+        read_into(path, memory_of(into))
+        return
+    buffer = buffer_pool.empty(min(WINDOW, into.nbytes), torch.uint8)
+    for start in range(0, into.nbytes, WINDOW):
+        window = buffer[: into.nbytes - start]
+        read_into(path, memory_of(window), start)
+        copy_bytes(into, window, start, "relay")
 
 
 def offered(message: Message) -> Answer:

@@ -175,6 +175,7 @@ class Offer:
     """An open slot and its current attempt. Only the thread that feeds ``SlotProtocol`` touches it.
 
     Attributes:
+        original: The payload as the island's gateways still hold it, so that a merge need not send it back to them.
         open_before: How many slots earlier the island's oldest open slot was, when it offered this one.
         serial: That of this attempt's ``Announce``.
         broken: The epochs of the current members in which the transfer failed.
@@ -186,6 +187,7 @@ class Offer:
     header: Header
     payload: torch.Tensor
     outer_step: OuterStep
+    original: torch.Tensor | None = None
     open_before: int = 0
     serial: int = 0
     broken: set[str] = field(default_factory=set)

@@ -69,13 +69,19 @@ class SlotProtocol:
 
     # ---- events ----------------------------------------------------------------------------------------------------
 
-    def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> list[Effect]:
+    def offer(
+        self,
+        header: Header,
+        payload: torch.Tensor,
+        outer_step: OuterStep,
+        original: torch.Tensor | None = None,
+    ) -> list[Effect]:
         """Begin a slot's exchange with ``payload``, this island's encoded delta as a 1-D tensor.
 
-        A slot whose outcome was "behind" may be offered again.
+        A slot whose outcome was "behind" may be offered again. For ``original``, see ``Offer``.
         """
         assert header.slot not in self.offers
-        offer = Offer(header, payload, outer_step)
+        offer = Offer(header, payload, outer_step, original)
         self.offers[header.slot] = offer
         self.behind.discard(header.slot)
         self.floor = self._oldest(header.slot)
@@ -122,6 +128,8 @@ class SlotProtocol:
             return []
         fragment = offer.header.fragment
         if offer.division is None:
+            if offer.original is not None:
+                payloads = payloads | {self.me.island: offer.original}
             # For the weighted mean, this calls ``Merger.__call__``.
             merged, weights = self.merge(fragment, self._contributions(offer, payloads))
         elif offer.stage == "slices":

@@ -193,7 +193,7 @@ def spread[Item, Result](
 
 
 class Turns:
-    """Lets the threads of ``spread`` run one section in the order of their items. Every item must take its turn."""
+    """Lets the threads of ``spread`` run one section in the order of their tiles. Every tile must take its turn."""
 
     def __init__(self) -> None:
         self._next = 0
@@ -201,12 +201,13 @@ class Turns:
         self._is_cancelled = False
 
     @contextmanager
-    def take(self, number: int) -> Iterator[None]:
+    def take(self, first: int, count: int) -> Iterator[None]:
+        """Wait for the tiles before that of ``count`` values from ``first`` on."""
         with self._changed:
-            self._changed.wait_for(lambda: self._next == number or self._is_cancelled)
+            self._changed.wait_for(lambda: self._next >= first or self._is_cancelled)
         yield
         with self._changed:
-            self._next += 1
+            self._next += count
             self._changed.notify_all()
 
     def cancel(self) -> None:

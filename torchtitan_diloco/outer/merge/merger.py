@@ -23,6 +23,7 @@ from torchtitan_diloco.outer.merge.rules import ConsensusSums
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, mean, weights_of
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes
+from torchtitan_diloco.util.phases import timed
 
 MAX_UNSLICED_ISLANDS = 4
 """Most islands that exchange whole payloads, which takes one quantisation instead of two and few extra bytes."""
@@ -221,6 +222,7 @@ class Merger:
     def _slice_bytes(self, fragment: int, plan: SlicedPlan) -> tuple[int, ...]:
         return tuple(sum(plan.slices[j].nbytes for j in group) for group in self._groups[fragment])
 
+    @timed("merge")
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:
@@ -266,6 +268,7 @@ class Merger:
         self._candidates[fragment] = (slot, candidates)
         return encoded, shares
 
+    @timed("merge")
     def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
         """Decode the merged delta from the owners' encoded slices, or ``lazily`` let the outer step do that tile by tile."""
         plan = self._result_plans[fragment]
@@ -324,6 +327,7 @@ class ForwardingMerger(Merger):
     ) -> None:
         super().__init__(codec, weight, fragments, 1, False, run_id, island)
 
+    @timed("merge")
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:

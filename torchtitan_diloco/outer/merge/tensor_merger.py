@@ -35,6 +35,7 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, we
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import read_bytes
 from torchtitan_diloco.outer.slots import EXP_AVG_SQ, MOMENTS, MomentSchedule
+from torchtitan_diloco.util.phases import timed
 
 HEADER = struct.Struct("<q5dB15x")
 """The slot, the slice's ``ConsensusSums`` and a bit for each chosen moment, padded to a cache line."""
@@ -164,6 +165,7 @@ class TensorMerger(Merger):
                 moment.plan.encode(moments[name][part.start : part.stop], cursor.take(moment.nbytes))
         return payload
 
+    @timed("merge")
     def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
         cursor, pieces = _Cursor(payload), self._fragments[fragment].pieces
         slot, consensus = self.read_headers(fragment, payload)
@@ -203,6 +205,7 @@ class TensorMerger(Merger):
             for group in self._groups[fragment]
         )
 
+    @timed("merge")
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:

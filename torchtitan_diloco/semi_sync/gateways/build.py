@@ -13,7 +13,7 @@ from torchtitan_diloco.outer.state import StateStorage
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.gateways.compression import ShardedCompressor
-from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage, divide, xxhash_library
+from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage, divide
 
 
 def gateway_ranks(gateways: int | str, nodes: Sequence[str]) -> list[int]:
@@ -44,7 +44,6 @@ def build_gateways(
         if is_streaming:
             path = BackgroundDataPath(setup.parameters, fragments, RankPool())
         return path, StateStorage(setup.trace.folder), make_wire()
-    xxhash_library()  # fail now, on all ranks, and not at the first digest
     held = fragments if group.rank in gateways else ()  # the other ranks only validate the settings
     try:
         merger = build_merger(
@@ -61,6 +60,6 @@ def build_gateways(
     except ValueError as error:
         raise UserError(str(error)) from error
     parts = group.broadcast([divide(merger, fragment.index, gateways) for fragment in held])
-    storage = ShardedStorage(setup.trace.folder, RankPool(), parts, merger)
+    storage = ShardedStorage(setup.trace.folder, RankPool(gateways), parts, merger)
     path = BackgroundDataPath(setup.parameters, fragments, storage.pool, parts)
     return path, storage, ShardedCompressor(setup, fragments, storage)

@@ -14,11 +14,18 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels.tiles import Flat, Values, whole
 from torchtitan_diloco.outer.merge.merger import DELTA, Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, weights_of
+from torchtitan_diloco.outer.partial_checksum import want_checksums
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, copy_bytes, map_parts
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.compression import Compressor, compile_kernels, has_island_residuals
-from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage, decode_part, encode_part
+from torchtitan_diloco.semi_sync.gateways.storage import (
+    PendingDecode,
+    ShardedStorage,
+    decode_part,
+    encode_part,
+)
+from torchtitan_diloco.util.phases import timed
 
 
 class ShardedCompressor(Compressor):
@@ -38,9 +45,13 @@ class ShardedCompressor(Compressor):
         self.merge = cast(Merger, ShardedMerger(storage, weight))
         self._residuals: dict[int, torch.Tensor] = {}
         self._candidates: dict[int, torch.Tensor] = {}
-        compile_kernels(
-            [p.stop - p.start for parts in storage.parts for p in parts if p.rank == setup.group.rank]
-        )
+        held = [
+            fragment.numel
+            for fragment, parts in zip(fragments, storage.parts, strict=True)
+            if any(part.rank == setup.group.rank for part in parts)
+        ]
+        want_checksums(held)
+        compile_kernels(held)
 
     def encode(self, fragment: int, slot: int, delta: Values, **moments: torch.Tensor) -> torch.Tensor:
         assert delta.spare is not None
@@ -56,6 +67,7 @@ class ShardedCompressor(Compressor):
             self._candidates[fragment] = delta.spare  # the gateways have overwritten the delta with its error
         return payload
 
+    @timed("encode")
     def _encode_part(
         self,
         fragment: int,
@@ -67,19 +79,21 @@ class ShardedCompressor(Compressor):
         part: Extent,
     ) -> float:
         """Run on a gateway. With ``anchor``, the delta's buffer holds the local parameters; return its squared norm then."""
-        square = 0.0
-        if anchor is not None:
-            delta = PseudoGradient(self._fragments[fragment], anchor, Flat(values[DELTA]), part.start)
-            whole(delta)  # in place
-            square = delta.square
-        if residual is not None:
-            values[DELTA].add_(residual)
+        local = Flat(values[DELTA])
+        delta = (
+            None if anchor is None else PseudoGradient(self._fragments[fragment], anchor, local, part.start)
+        )
         seed = noise_seed(self._setup.run_id, slot, fragment, self._setup.island)
         segments = self.merge.segments(fragment, slot, chosen=values)
-        encode_part(segments, part, values, payload, seed, keep_error=residual is not None)
-        if residual is not None:
+        if residual is None:  # the encoder subtracts tile by tile
+            encode_part(
+                segments, part, {**values, DELTA: delta or values[DELTA]}, payload, seed, keep_error=False
+            )
+        else:
+            whole(delta or local).add_(residual)  # in place
+            encode_part(segments, part, values, payload, seed, keep_error=True)
             decayed(values[DELTA], self._setup.config.codec.error_decay)
-        return square
+        return delta.square if delta else 0.0
 
     def blank(self, fragment: int, slot: int = 0) -> torch.Tensor:
         return _zeroed(self._new_payload(fragment, slot))
@@ -152,22 +166,24 @@ class ShardedMerger:
         *,
         result: bool,
     ) -> Merged:
-        """Decode on the gateways. ``result`` says that the payload is a slot's result, not an island's delta."""
+        """Set up the decoding on the gateways. ``result`` says that the payload is a slot's result, not an island's delta."""
         storage = self._storage
 
         def on_gateways(payload: torch.Tensor) -> torch.Tensor:
             if isinstance(payload, ShardedTensor):
                 return payload
-            # Over gloo, payloads arrive whole on rank 0.
-            return copy_bytes(storage.new_payload(fragment, slot, payload.nbytes, result=result), payload)
+            # Over gloo, the peers' payloads arrive whole on rank 0.
+            target = storage.new_payload(fragment, slot, payload.nbytes, result=result)
+            return copy_bytes(target, payload, phase="relay")
 
         sharded = [on_gateways(payload) for payload in payloads]
         segments = self._merger.segments(fragment, slot, result, self._merger.chosen_in(payloads[0]))
         channels = dict.fromkeys(segment.channel for segment in segments)
         values = {channel: storage.new_values(fragment) for channel in channels}
         call = (_decode_part, self._shared, fragment, slot, result)
-        storage.pool.run({p.rank: (*call, p, values, sharded, weights) for p in storage.parts[fragment]})
-        return replace(Merged.of(values.pop(DELTA)), moments=values)
+        calls = {part.rank: (*call, part, values, sharded, weights) for part in storage.parts[fragment]}
+        moments = {name: tensor for name, tensor in values.items() if name != DELTA}
+        return Merged(values[DELTA], PendingDecode(values[DELTA], calls), moments)
 
 
 def _decode_part(
@@ -178,8 +194,8 @@ def _decode_part(
     part: Extent,
     values: Mapping[str, torch.Tensor],
     *arguments: Any,
-) -> None:
-    decode_part(merger.segments(fragment, slot, result, values), part, values, *arguments)
+) -> Merged:
+    return decode_part(merger.segments(fragment, slot, result, values), part, values, *arguments)
 
 
 def _zeroed(tensor: torch.Tensor) -> torch.Tensor:

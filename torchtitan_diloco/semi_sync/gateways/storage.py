@@ -4,33 +4,29 @@ Parts end at the codecs' block boundaries. The gateways' encodings are therefore
 gateway would send, and other islands cannot tell the difference.
 """
 
-import ctypes
-import hashlib
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
-from itertools import accumulate, pairwise, product
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from pathlib import Path
+from typing import Any, NamedTuple
 
-import numpy as np
 import torch
-import xxhash._xxhash  # type: ignore[import-not-found]
 
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.rank_pool import RankPool
 from torchtitan_diloco.outer.codec import Plan
 from torchtitan_diloco.outer.delta import StepNorms
-from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.outer.digest import digest_of_checksum, is_finite
 from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles, Values, each_piece
 from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER
-from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, map_parts
-from torchtitan_diloco.outer.state import FragmentState, OuterStepResult, StateStorage, step_into
+from torchtitan_diloco.outer.partial_checksum import HashState, PartialChecksum
+from torchtitan_diloco.outer.sharded import Call, Extent, ShardedTensor, copy_bytes, map_parts
+from torchtitan_diloco.outer.state import FragmentState, OuterStepResult, StateStorage, step_tiles
 from torchtitan_diloco.outer.tensor_files import offload
-
-HASH_STATE_BYTES = 1024  # at least sizeof(XXH3_state_t)
-HASH_STATE_ALIGNMENT = 64  # of an XXH3_state_t
+from torchtitan_diloco.util.phases import timed
 
 
 def divide(merger: Merger, fragment: int, gateways: Sequence[int]) -> tuple[Extent, ...]:
@@ -76,19 +72,39 @@ def encoded_extents(segments: Sequence[Segment], parts: Sequence[Extent], nbytes
     return [e for e in (*extents, *headers, trailer) if e.start < e.stop]
 
 
+@dataclass(frozen=True, slots=True)
+class _InFragment:
+    """A part's ``values`` at their places in the fragment, where a ``Plan`` reads them."""
+
+    values: Values
+    part: Extent
+    spare = None
+
+    @property
+    def numel(self) -> int:
+        return self.part.stop
+
+    def read(self, here: slice, out: torch.Tensor) -> None:
+        self.values.read(slice(here.start - self.part.start, here.stop - self.part.start), out)
+
+
 def encode_part(
     segments: Sequence[Segment],
     part: Extent,
-    values: Mapping[str, torch.Tensor],
+    values: Mapping[str, torch.Tensor | Values],
     payload: torch.Tensor,
     seed: int | None,
     keep_error: bool,
 ) -> None:
-    """Encode a part of each channel. With ``keep_error``, the delta is overwritten with its encoding error."""
+    """Encode a part of each channel. With ``keep_error``, the delta is a tensor, and is overwritten with its error."""
     for channel, plan, here, encoded in _plans(segments, part):
-        source = values[channel][here]
-        error = source if keep_error and channel == DELTA else None
-        plan.encode(source, payload[encoded], seed, error, first=part.start + here.start)
+        source = values[channel]
+        first = part.start + here.start
+        if isinstance(source, torch.Tensor):
+            error = source[here] if keep_error and channel == DELTA else None
+            plan.encode(source[here], payload[encoded], seed, error, first)
+        else:
+            plan.encode(_InFragment(source, part), payload[encoded], seed, first=first)
 
 
 def decode_part(
@@ -97,19 +113,52 @@ def decode_part(
     values: Mapping[str, torch.Tensor],
     payloads: Sequence[torch.Tensor],
     weights: Sequence[float] | None,
-) -> None:
+) -> Merged:
     """Decode a part of one payload into ``values`` or, with ``weights``, of the weighted sum of several.
 
-    These may also come one after the other in a single payload (see ``ForwardingMerger``).
+    These may also come one after the other in a single payload (see ``ForwardingMerger``). The moments are decoded at
+    once, and the delta when the result's tiles are taken.
     """
     if weights and len(payloads) < len(weights):
         nbytes = sum(s.codec.nbytes(len(_common(s, part))) for s in segments)
         payloads = payloads[0].split(nbytes)[: len(weights)]
+    jobs: list[Job] = []
     for channel, plan, here, encoded in _plans(segments, part):
-        if weights is None:
-            plan.decode(payloads[0][encoded], values[channel][here])
+        tiles = plan.sum_by_pieces([payload[encoded] for payload in payloads], weights, values[channel][here])
+        if channel == DELTA:
+            jobs += tiles.take(here.start)
         else:
-            plan.weighted_sum([payload[encoded] for payload in payloads], weights, values[channel][here])
+            tiles.finish()
+    return Merged(values[DELTA], LazyTiles(jobs))
+
+
+class PendingDecode(Iterator[slice]):
+    """The ``Merged.pieces`` of a sharded delta that the gateways have yet to decode. The outer step does that tile by tile.
+
+    Args:
+        calls: By gateway, a call that returns the ``Merged`` of its part.
+    """
+
+    def __init__(self, delta: ShardedTensor, calls: dict[int, Call]) -> None:
+        self._delta = delta
+        self._calls = calls
+
+    def take(self) -> dict[int, Call]:
+        """Hand over the calls that have not run."""
+        calls = self._calls
+        self._calls = {}
+        return calls
+
+    def __next__(self) -> slice:
+        if not self._calls:
+            raise StopIteration
+        self._delta.ranks.run({rank: (_decode_now, *call) for rank, call in self.take().items()})
+        return slice(0, self._delta.numel())
+
+
+@timed("merge")
+def _decode_now(decode: Callable[..., Merged], *arguments: Any) -> None:
+    decode(*arguments).whole()
 
 
 def _plans(segments: Sequence[Segment], part: Extent) -> Iterator[tuple[str, Plan, slice, slice]]:
@@ -127,70 +176,37 @@ def _common(segment: Segment, part: Extent) -> range:
     return range(max(segment.start, part.start), min(segment.stop, part.stop))
 
 
-class _Hash128(ctypes.Structure):
-    _fields_ = (("low", ctypes.c_uint64), ("high", ctypes.c_uint64))
+def hashed(tensor: torch.Tensor, before: HashState | None = None) -> HashState:
+    """Return the state of a checksum after the bytes of a sharded tensor, of which each gateway holds one extent."""
+    assert isinstance(tensor, ShardedTensor)
+    before = before or HashState()
+    calls = {rank: (_hash_part, tensor, before.nbytes + start) for rank, start, _ in tensor.extents}
+    state: HashState = tensor.ranks.run_in_turn(calls, before)[-1]
+    return state
 
 
-@cache
-def xxhash_library() -> ctypes.CDLL:
-    """Load the C library inside the xxhash package, whose Python interface cannot serialize a hash state.
+@timed("merge")  # as the gateways do this at the same time
+def _hash_part(part: torch.Tensor, offset: int) -> Callable[[HashState], tuple[HashState, HashState]]:
+    checksum = PartialChecksum(offset, part.nbytes)
+    values = part.numpy()
+    each_piece(lambda here: checksum.add(here.start, values[here]), len(values))
+    summary = checksum.summary()
 
-    Raises UserError if this build of xxhash hides its functions.
-    """
-    try:
-        loaded = ctypes.CDLL(xxhash._xxhash.__file__)
-        loaded.XXH3_128bits_reset.argtypes = (ctypes.c_void_p,)
-        loaded.XXH3_128bits_digest.argtypes = (ctypes.c_void_p,)
-        loaded.XXH3_128bits_update.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
-        loaded.XXH3_128bits_digest.restype = _Hash128
-    except (OSError, AttributeError) as error:
-        raise UserError(
-            f"island.gateways: several gateways need the C interface of the xxhash package ({error}); run "
-            "`pip install --force-reinstall xxhash==4.1.0`, or set island.gateways = 1"
-        ) from error
-    return loaded
+    @timed("hash")
+    def chain(state: HashState) -> tuple[HashState, HashState]:
+        state = state.plus(summary)
+        return state, state
+
+    return chain
 
 
-class ShardedChecksum:
-    """Gives the results of ``outer.digest.Checksum`` for sharded float tensors.
+class _Stepped(NamedTuple):
+    """What the outer step has found, from the first part up to some gateway's."""
 
-    Digests cover whole fragments and XXH3 is sequential. So the gateways hash their parts in the order of the values, and
-    each passes the hash state to the next, which sends 576 bytes instead of the values. One thread of rank 0 uses it.
-    """
-
-    def __init__(self) -> None:
-        self._state = bytes(HASH_STATE_BYTES)
-        self._hash = b""
-
-    def add(self, tensor: torch.Tensor) -> "ShardedChecksum":
-        assert isinstance(tensor, ShardedTensor)
-        calls = dict.fromkeys((extent.rank for extent in tensor.extents), (_hash_part, tensor))
-        self._state, self._hash = tensor.ranks.run_in_turn(calls, self._state)[-1]
-        return self
-
-    def hex(self) -> str:
-        return self._hash.hex()
-
-    def digest(self) -> str:
-        return hashlib.sha256(self._hash).hexdigest()
-
-
-def _hash_part(part: torch.Tensor, saved: bytes) -> tuple[bytes, tuple[bytes, bytes]]:
-    """Continue a hash with ``part``. Return the new state for the next gateway, and for rank 0 also the hash so far.
-
-    A state is saved as its XOR with a fresh one. That cancels its pointer to a constant, which differs between processes.
-    """
-    memory = np.zeros(HASH_STATE_BYTES + HASH_STATE_ALIGNMENT, np.uint8)
-    padding = -memory.ctypes.data % HASH_STATE_ALIGNMENT
-    state = memory[padding : padding + HASH_STATE_BYTES]
-    xxhash_library().XXH3_128bits_reset(state.ctypes.data)
-    fresh = state.copy()
-    state ^= np.frombuffer(saved, np.uint8)
-    xxhash_library().XXH3_128bits_update(state.ctypes.data, part.data_ptr(), part.nbytes)
-    result = xxhash_library().XXH3_128bits_digest(state.ctypes.data)
-    value = (result.high << 64) | result.low
-    saved = (state ^ fresh).tobytes()
-    return saved, (saved, value.to_bytes(16, "big"))
+    norms: StepNorms
+    delta: HashState = HashState()
+    anchor: HashState = HashState()
+    finite: bool = True
 
 
 class ShardedStorage(StateStorage):
@@ -222,16 +238,16 @@ class ShardedStorage(StateStorage):
 
     def digest(self, anchor: torch.Tensor) -> str:
         if isinstance(anchor, ShardedTensor):
-            return ShardedChecksum().add(anchor).digest()
+            return digest_of_checksum(hashed(anchor).checksum())
         return super().digest(anchor)
 
     def outer_step(self, optimizer: OuterOptimizer, state: FragmentState, merged: Merged) -> OuterStepResult:
         delta = merged.delta
         assert isinstance(delta, ShardedTensor)
-        checksum = ShardedChecksum().add(delta)  # before the step overwrites the delta with the new anchor
         extents = delta.extents
         parts = extents
         if pieces := optimizer.whole_tensors:  # each tensor goes to one gateway for the step, and back
+            merged.whole()
             ends = [piece.slice.stop * delta.dtype.itemsize for piece in pieces]
             parts = at_tensor_edges(extents, [0, *ends])
         old = {
@@ -239,24 +255,34 @@ class ShardedStorage(StateStorage):
         }
         new = {name: ShardedTensor.empty(self.pool, parts, delta.dtype) for name in optimizer.state_names}
         delta = self._moved(delta, parts)
-        arguments = (delta, optimizer, self._moved(state.anchor, parts), old, new, state.version)
-        results = self.pool.run(
-            {rank: (_step_part, *arguments, start // delta.dtype.itemsize) for rank, start, _ in parts}
-        )
+        decodes = merged.pieces.take() if isinstance(merged.pieces, PendingDecode) else {}
+        arguments = (optimizer, self._moved(state.anchor, parts), old, new, state.version)
+        calls = {
+            rank: (_step_part, *arguments, start, *decodes.get(rank, (Merged.of, delta)))
+            for rank, start, _ in parts
+        }
+        stepped: _Stepped = self.pool.run_in_turn(calls, _Stepped(StepNorms()))[-1]
         # Free each moved copy before the next one is allocated.
-        del arguments, old
+        del calls, decodes, arguments, old
         anchor = self._moved(delta, extents)
         del delta
         new = {name: self._moved(each, extents) for name, each in new.items()}
-        finite = all(part_finite for part_finite, _ in results)
-        norms = StepNorms(sum(n.delta_sq for _, n in results), sum(n.update_sq for _, n in results))
         momentum = new.pop(MOMENTUM_BUFFER, None)
         extra = {**new, **merged.moments}
+        of_delta = stepped.delta
+        finite = stepped.finite
         for tensor in extra.values():
-            checksum.add(tensor)
+            of_delta = hashed(tensor, of_delta)
             finite = finite and all(map_parts(is_finite, tensor))
         return OuterStepResult(
-            anchor, momentum, self.digest(anchor), checksum.hex(), finite, extra, merged.consensus, norms
+            anchor=anchor,
+            momentum=momentum,
+            digest=digest_of_checksum(stepped.anchor.checksum()),
+            merged=of_delta.checksum().hex(),
+            finite=finite,
+            extra=extra,
+            consensus=merged.consensus,
+            norms=stepped.norms,
         )
 
     def _moved(self, tensor: torch.Tensor, extents: Sequence[Extent]) -> ShardedTensor:
@@ -265,18 +291,7 @@ class ShardedStorage(StateStorage):
         if list(tensor.extents) == list(extents):
             return tensor
         target = ShardedTensor.empty(self.pool, extents, tensor.dtype)
-        source = tensor.view(torch.uint8)
-        tag = self.pool.new_tag()
-        call = (
-            _move_part,
-            self.pool.itself,
-            tag,
-            source,
-            tuple(tensor.extents),
-            target.view(torch.uint8),
-            tuple(extents),
-        )
-        self.pool.run({extent.rank: call for extent in (*tensor.extents, *extents)})
+        copy_bytes(target, tensor, phase="merge")
         return target
 
     def _offload(self, tensor: torch.Tensor, folder: Path) -> None:
@@ -294,44 +309,35 @@ def _release() -> None:
     buffer_pool.release()
 
 
-def _move_part(
-    pool: RankPool,
-    tag: int,
-    source: torch.Tensor,
-    before: Sequence[Extent],
-    target: torch.Tensor,
-    after: Sequence[Extent],
-) -> None:
-    """Send this rank's bytes of ``source`` to their new ranks, and receive its bytes of ``target``."""
-    channel = pool.channel(tag)
-    transfers = []
-    for old, new in product(before, after):
-        start = max(old.start, new.start)
-        stop = min(old.stop, new.stop)
-        if start >= stop:
-            continue
-        sent = slice(start - old.start, stop - old.start)
-        received = slice(start - new.start, stop - new.start)
-        if old.rank == new.rank == pool.rank:
-            target[received] = source[sent]
-        elif old.rank == pool.rank:
-            transfers.append(channel.send(source[sent], new.rank))
-        elif new.rank == pool.rank:
-            transfers.append(channel.receive(target[received], old.rank))
-    for transfer in transfers:
-        transfer.wait()
-
-
+@timed("merge")
 def _step_part(
-    delta: torch.Tensor,
     optimizer: OuterOptimizer,
     anchor: torch.Tensor,
     old: Mapping[str, torch.Tensor],
-    new: dict[str, torch.Tensor],
+    new: Mapping[str, torch.Tensor],
     version: int,
-    first: int,
-) -> tuple[bool, StepNorms]:
+    offset: int,
+    decode: Callable[..., Merged],
+    *arguments: Any,
+) -> Callable[[_Stepped], tuple[_Stepped, _Stepped]]:
+    """Step the part that begins at byte ``offset``, with the delta that ``decode`` returns for the ``arguments``."""
     state = FragmentState(anchor, None, version, "", extra=old)
-    result = step_into(new, optimizer, state, Merged.of(delta), first)
-    assert result.norms is not None
-    return result.finite, result.norms
+    of_delta = PartialChecksum(offset, anchor.nbytes)
+    of_anchor = PartialChecksum(offset, anchor.nbytes)
+    first = offset // anchor.dtype.itemsize
+    norms, finite = step_tiles(new, optimizer, state, decode(*arguments), of_delta, of_anchor, first)
+    delta_summary = of_delta.summary()
+    anchor_summary = of_anchor.summary()
+
+    @timed("hash")
+    def chain(before: _Stepped) -> tuple[_Stepped, _Stepped]:
+        norms.add(before.norms)
+        after = _Stepped(
+            norms,
+            before.delta.plus(delta_summary),
+            before.anchor.plus(anchor_summary),
+            before.finite and finite,
+        )
+        return after, after
+
+    return chain

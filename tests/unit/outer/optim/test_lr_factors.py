@@ -83,10 +83,14 @@ class LocalRanks:
 
     def run_in_turn(self, calls, state=None):
         results = []
-        for rank, call in calls.items():
-            ((state, result),) = self.run({rank: (*call, state)})
+        for last_step in self.run(calls):
+            state, result = last_step(state)
             results.append(result)
         return results
+
+    def move(self, target, source, moves, phase):
+        for move in moves:
+            self.part(target, move.receiver)[move.target] = self.part(source, move.sender)[move.source]
 
     def part(self, value, rank):
         if isinstance(value, dict):

@@ -616,6 +616,7 @@ class Gateway:
             state,
             outcome,
             self._stall_s,
+            self.loop.data_path,
             flush_s=flush_s,
             **round_fields(own),
         )
