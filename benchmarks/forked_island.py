@@ -1,4 +1,4 @@
-"""Many ranks on one machine, for ``inner_overhead`` and ``rank_scaling``. They are forked, so they share their imports."""
+"""Many ranks on one machine, for several benchmarks. They are forked, so they share their imports."""
 
 import gc
 import json

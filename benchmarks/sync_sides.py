@@ -221,38 +221,48 @@ class Ours(Island):
         self.trace.close()
 
 
+def stock_diloco(
+    model: nn.Module, island: int, lighthouse: str, host: str, store_port: int, rank: int = 0, ranks: int = 1
+) -> tuple[Any, Any]:
+    """Return one rank's ``Manager`` and ``DiLoCo`` of TorchFT. The island's store must listen at ``store_port``."""
+    from torchft.local_sgd import DiLoCo
+    from torchft.manager import Manager
+    from torchft.process_group import ProcessGroupGloo
+
+    manager = Manager(
+        pg=ProcessGroupGloo(timeout=TIMEOUT),
+        load_state_dict=None,
+        state_dict=None,
+        min_replica_size=ISLANDS,
+        use_async_quorum=False,
+        timeout=TIMEOUT,
+        quorum_timeout=TIMEOUT,
+        rank=rank,
+        world_size=ranks,
+        store_addr=host,
+        store_port=store_port,
+        lighthouse_addr=lighthouse,
+        replica_id=f"stock_{island}",
+        hostname=host,
+        init_sync=False,
+    )
+    outer = torch.optim.SGD(model.parameters(), **OUTER)
+    inner = torch.optim.SGD(model.parameters(), lr=0.0)
+    return manager, DiLoCo(manager, [model], inner, outer, sync_every=1)
+
+
 class Stock(Island):
     """torchft.local_sgd.DiLoCo under a torchft Manager, as its own hook drives it, the quorum beside."""
 
     def __init__(self, job: Job, clock: Clock) -> None:
         super().__init__(job, clock)
-        from torchft.local_sgd import DiLoCo
-        from torchft.manager import Manager
-        from torchft.process_group import ProcessGroupGloo
+        import torchft  # noqa: F401 - counts as resident
 
-        store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-        self._store = store
-        self.manager = Manager(
-            pg=ProcessGroupGloo(timeout=TIMEOUT),
-            load_state_dict=None,
-            state_dict=None,
-            min_replica_size=ISLANDS,
-            use_async_quorum=False,
-            timeout=TIMEOUT,
-            quorum_timeout=TIMEOUT,
-            rank=0,
-            world_size=1,
-            store_addr="127.0.0.1",
-            store_port=store.port,
-            lighthouse_addr=job.lighthouse,
-            replica_id=f"stock_{job.island}",
-            hostname="127.0.0.1",
-            init_sync=False,
-        )
+        self._store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self.resident = memory("VmRSS")
-        outer = torch.optim.SGD(self.model.parameters(), **OUTER)
-        inner = torch.optim.SGD(self.model.parameters(), lr=0.0)
-        self._diloco = DiLoCo(self.manager, [self.model], inner, outer, sync_every=1)
+        self.manager, self._diloco = stock_diloco(
+            self.model, job.island, job.lighthouse, "127.0.0.1", self._store.port
+        )
         self.bytes = (
             4 * self.numel
         )  # a ring of two sends every element once in each of its two phases, half each
