@@ -40,7 +40,8 @@ PLANTED: list[Planted[tuple[Schedule, str]]] = [
     Planted("a decision before all headers are there", protocol,
             "if any(member not in heard for member in offer.epoch.members):\n            return []\n"
             "        participants = select_participants({m.island: heard[m].header for m in offer.epoch.members})",
-            "participants = select_participants({m.island: a.header for m, a in heard.items()})",
+            "participants = select_participants({m.island: a.header for m, a in heard.items()})\n"
+            "        heard = {m: heard.get(m, heard[self.me]) for m in offer.epoch.members}",
             (NO_FAULT, "two digests")),
     Planted("a slot in which an island is behind is over for it", protocol,
             "return min([*self.offers, *self.behind, slot])", "return min([*self.offers, slot])",
