@@ -1,9 +1,13 @@
 """The pytest plug-in that selects tests by tier (``--tiers``), and helpers that put single parameters in a later tier."""
 
+import zlib
+from collections import defaultdict
+
 import pytest
 
 TIERS = ("quick", "ci", "slow", "timed", "release", "sweep")
 """Each name is also a marker. A test belongs to the last tier that it is marked with, and without a marker to the first."""
+NEXT_TIER = {"quick": "ci", "ci": "slow", "slow": "release"}
 
 
 def slow(*values):
@@ -26,6 +30,19 @@ def tier_of(item: pytest.Item) -> str:
     return next((tier for tier in reversed(TIERS) if tier in marked), TIERS[0])
 
 
+def move_unsampled_cases(items: list[pytest.Item]) -> None:
+    """Leave N cases of each test with the marker ``sample(N)`` in their tier, and move its others to the next one."""
+    groups = defaultdict(list)
+    for item in items:
+        if (marker := item.get_closest_marker("sample")) and tier_of(item) in NEXT_TIER:
+            groups[item.path, item.originalname, tier_of(item), *marker.args].append(item)
+    for (_, _, tier, count), cases in groups.items():
+        # A hash spreads the sample over all parameters, and a new case replaces at most one of its members.
+        cases.sort(key=lambda case: zlib.crc32(case.name.encode()))
+        for case in cases[count:]:
+            case.add_marker(NEXT_TIER[tier])
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     default = ",".join(TIERS[:-1])
     parser.addoption("--tiers", default=default, help=f"run these of {', '.join(TIERS)} (default: {default})")
@@ -37,6 +54,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    move_unsampled_cases(items)
     chosen = config.option.tiers.split(",")
     config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in chosen])
     items[:] = [item for item in items if tier_of(item) in chosen]

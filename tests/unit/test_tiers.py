@@ -93,6 +93,13 @@ def test_a_command_that_would_test_nothing_fails(run, arguments, code):
     assert run(*arguments.split()) == (code, [])
 
 
+def test_the_cases_outside_a_sample_run_in_the_next_tier(run, tmp_path):
+    sampled = SUITE.format(tiers=3 * ["ci"]).replace("def test_it", "@pytest.mark.sample(1)\ndef test_it")
+    (tmp_path / "tests/unit/test_suite.py").write_text(sampled)
+    assert run("--tiers=ci") == (0, ["ci alone"])
+    assert run("--tiers=slow") == (0, 2 * ["ci alone"])
+
+
 def test_a_shard_runs_whole_files_and_stores_their_durations(run, tmp_path):
     (tmp_path / "tests/unit/test_twin.py").write_text(SUITE.format(tiers=["ci", "ci"]))
     assert run("--ci", "--shard=1/2", "--store-durations") == (0, 2 * ["ci parallel"])
