@@ -33,6 +33,7 @@ from torchtitan_diloco.observe.milestone_programs import _export_command
 from torchtitan_diloco.observe.summary.folder import RunFolder, save_hub_state
 from torchtitan_diloco.observe.summary.model import HubState
 from torchtitan_diloco.observe.views.completion import budget_fields, stage_fields
+from torchtitan_diloco.store.amendment_requests import ask
 from torchtitan_diloco.store.commit_marker import read_marker, write_marker
 from torchtitan_diloco.store.events import Trace
 from torchtitan_diloco.store.folder import step_folders, step_of
@@ -274,6 +275,15 @@ def test_a_branch_that_changes_nothing_has_the_runs_rates_and_stages():
         of_run, of_branch = (events(Path(f"outputs/{name}/island-0"), kind) for name in ("main", "anneal"))
         assert [event[field] for event in of_branch] == [event[field] for event in of_run[-len(of_branch) :]]
     assert len(of_branch) == 2
+
+
+def test_a_branch_ends_where_amend_has_let_its_run_end():
+    Path("short.toml").write_text(MAIN)
+    Path("outputs/short/island-0").mkdir(parents=True)
+    ask(Path("outputs/short/island-0"), "1", {"training.tokens": 640})
+    train("short.toml")
+    written = branch("--at 512", "short.toml")
+    assert written["training"]["tokens"] == 640 and "stages" not in written
 
 
 def test_given_weights_outlast_the_later_stages():

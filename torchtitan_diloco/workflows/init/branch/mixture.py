@@ -16,6 +16,7 @@ from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.model_record import CORPORA
 from torchtitan_diloco.workflows.check.stored_run import weights_at
 from torchtitan_diloco.workflows.init.branch.document import BranchDraft, Table
+from torchtitan_diloco.workflows.init.branch.schedule import run_budget
 
 SOURCES = "data.sources"
 
@@ -62,12 +63,13 @@ def _later_stages(run: RunConfig, point: BranchPoint, *, with_weights: bool) -> 
     plan = written_plan(run)
     # `amend --stages` may have outdated the file.
     plan = plan_in_effect([each for each in point.amendments if each.id != FILE_PLAN], plan)
+    budget = run_budget(run, point)
     tables = []
     for stage in tables_of(point.later_stages(plan), run):
         table = {key: value for key, value in as_data(stage).items() if value}
         if not with_weights:
             table.pop("weights", None)
-        if table.keys() != {"at_tokens"}:
+        if table.keys() != {"at_tokens"} and stage.at_tokens < budget:
             tables.append(table)
     return tables
 
@@ -76,9 +78,8 @@ def _write_weights(draft: BranchDraft, weights: Mapping[str, Weight]) -> None:
     """Give the sources of all islands these weights, which go by the names that one of them has."""
     for table, config in draft.written(SOURCES):
         names = stage_names(config.data.sources)
-        if not weights.keys() >= set(
-            names
-        ):  # sites may keep the same corpora under other names, in the same order
+        # Sites may keep the same corpora under other names, in the same order.
+        if not weights.keys() >= set(names):
             if len(names) != len(weights):
                 raise UserError(
                     f"{SOURCES}: the islands list different sources; give all of them the same ones"

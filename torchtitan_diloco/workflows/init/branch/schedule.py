@@ -4,8 +4,10 @@ import math
 
 from torchtitan_diloco.config.branches import MIN_COOLDOWN_STEPS
 from torchtitan_diloco.config.resolved import ABSENT
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.budget import COOLDOWN
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.workflows.init.branch.document import BranchDraft
 
@@ -67,14 +69,19 @@ def _require_steps(tokens: int, per_step: int) -> None:
         )
 
 
+def run_budget(run: RunConfig, point: BranchPoint) -> int:
+    """Return the token budget with which the run goes on from the origin, given its file; 0 if it has none."""
+    return Budget(run.training.tokens or 0).in_effect(point.amendments).tokens
+
+
 def _keep_length(draft: BranchDraft, point: BranchPoint, progress: int, merged: int | None) -> None:
     training = draft.run.training
-    budget = max(point.budget() or 0, training.tokens or 0)
+    budget = run_budget(draft.run, point)
     has_rest = merged < budget if merged else progress < training.steps
     if training.cooldown_tokens or not has_rest:
         option = "--cooldown" if merged else "--cooldown-steps"
         raise UserError(f"{option} is missing, and the run leaves the branch no length of its own; give one")
-    if merged and budget != training.tokens:  # `amend` has raised it
+    if merged and budget != training.tokens:  # `amend` has changed it
         draft.replace("training.tokens", budget)
     draft.remarks.append("It keeps the run's length and learning-rate schedule.")
 
