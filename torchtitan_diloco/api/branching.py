@@ -14,7 +14,7 @@ def branch(
     step: int | None = None,
     cooldown: int | str | None = None,
     cooldown_steps: int | None = None,
-    weights: Mapping[str, float] | None = None,
+    weights: Mapping[str, float | str] | None = None,
     seq_len: int | None = None,
     port: int | None = None,
     quiet: bool = False,
@@ -28,7 +28,8 @@ def branch(
         step: Instead of ``at``, the step of a checkpoint or milestone.
         cooldown: The tokens over which the learning rate decays, such as ``"200B"``.
         cooldown_steps: Likewise in steps, for a run without a token budget.
-        weights: The weight of each source to train on, by name. By default, the mixture in effect.
+        weights: The weight of each source to train on, by name, or its share such as ``"30%"``. By default, the mixture
+            in effect.
         seq_len: A longer sequence length, which is a multiple of that in the corpora.
         port: The port of the branch's hub or Lighthouse. By default, the next free one.
         quiet: Print only warnings.

@@ -46,7 +46,7 @@ class BranchOptions:
     cooldown_steps: Annotated[int | None, shown("STEPS", "the run's own length and schedule")] = None
     """Likewise in steps, for a run without a token budget."""
     weights: Annotated[str | None, shown("WEIGHTS", "the mixture in effect")] = None
-    """The sources to train on, such as web=0.7,math=0.3, or a number for each source."""
+    """The sources to train on, such as web=0.7,math=0.3 or web=1,math=30%, or a weight for each source."""
     seq_len: Annotated[int | None, shown("TOKENS", "that of the run")] = None
     """Train on longer sequences, a multiple of those in the corpora. Nothing is tokenized again."""
     port: Annotated[int | None, shown("PORT", "the next free one")] = None

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import socket
 import stat
@@ -148,7 +149,7 @@ def test_a_cooldown_has_the_mixture_and_the_rate_in_effect_and_outlives_its_run(
 
 
 def test_weights_replace_those_of_the_stage_even_if_the_run_began_with_them():
-    assert api.branch("main.toml", at=512, cooldown="0.64K", weights={"web": 1, "math": 1}) == Path(
+    assert api.branch("main.toml", at=512, cooldown="0.64K", weights={"web": 1, "math": "50%"}) == Path(
         "anneal.toml"
     )
     train("anneal.toml")
@@ -178,6 +179,46 @@ def test_computed_weights_and_partial_stages_become_the_numbers_before_the_cap()
     assert with_corpora.keys() == {"sources", "max_epochs"}
     web, sums = (source["weight"] for source in with_corpora["sources"])
     assert (web, sums) == (pytest.approx(1, abs=0.05), 2)
+
+
+CAPPED = f"""{MAIN[: MAIN.index("stages")].replace("steps = 32, tokens = 1024", "steps = 64, tokens = 2048")}
+stages = [{{ at_tokens = 256, weights = {{ few = 1 }} }}, {{ at_tokens = 1280, weights = {{ few = 3 }} }}]
+data.max_epochs = 1
+data.sources = [
+  {{ path = "web", prepare_from = "web.txt", weight = 1 }},
+  {{ path = "few", prepare_from = "few.txt", weight = 0 }},
+]
+"""
+
+
+@pytest.mark.slow
+def test_a_branch_keeps_the_cap_and_counts_the_epochs_of_its_origin(capsys):
+    def epochs(run):
+        return sum(
+            row.consumed / row.samples
+            for row in audit_run([Path("outputs", run)]).epochs
+            if row.path == "few"
+        )
+
+    def last_share(run):
+        weights = events(Path("outputs", run, "island-0"), "mixture")[-1]["weights"]
+        return weights["few"] / sum(weights.values())
+
+    Path("few.txt").write_text("\n\n".join(map("And the queen had {} sons.".format, range(100))))
+    Path("capped.toml").write_text(CAPPED)
+    train("capped.toml")
+    assert 0.7 < epochs("capped") <= 1 and last_share("capped") < 0.6
+
+    assert dispatch(["branch", "capped.toml", "--at", "1024", "-o", "same.toml"]) == 0
+    train("same.toml")
+    assert last_share("same") == pytest.approx(last_share("capped"), abs=0.05)
+
+    capsys.readouterr()
+    assert branch("--at 1024 --cooldown 2K --seq-len 32", "capped.toml")["data"]["max_epochs"] == 1
+    assert re.search(r"warning: data.max_epochs.*few", printed(capsys))
+    train("anneal.toml")
+    assert last_share("anneal") > 0.05
+    assert 0.5 < epochs("anneal") <= 1
 
 
 def test_longer_sequences_come_from_the_same_corpora(capsys):
@@ -280,7 +321,7 @@ def test_a_branch_that_changes_nothing_has_the_runs_rates_and_stages():
 def test_a_branch_ends_where_amend_has_let_its_run_end():
     Path("short.toml").write_text(MAIN)
     Path("outputs/short/island-0").mkdir(parents=True)
-    ask(Path("outputs/short/island-0"), "1", {"training.tokens": 640})
+    ask(Path("outputs/short/island-0"), "lower", {"training.tokens": 640})
     train("short.toml")
     written = branch("--at 512", "short.toml")
     assert written["training"]["tokens"] == 640 and "stages" not in written
@@ -363,6 +404,7 @@ def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there(capsys):
         ("--cooldown 1K --weights wep=1", "did you mean web?"),
         ("--cooldown 1K --weights web=1,web=2", "given twice"),
         ("--cooldown 1K --weights 1,2", "a number for each of web, math, code"),
+        ("--cooldown 1K --weights web=70%,math=40%", "add up to 110%"),
         ("--cooldown 1K --weights web=nan", "at least one above 0"),
         ("--cooldown 1K --seq-len 24", "give a multiple"),
         ("--cooldown 1K --seq-len 1099511627776", "math has only"),

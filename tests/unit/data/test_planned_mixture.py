@@ -16,7 +16,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from tests.helpers.divided_corpora import TOKENIZER
 from tests.helpers.documents import EOS
-from tests.helpers.held_out_tokens import opened
+from tests.helpers.held_out_tokens import assert_held_out_is_kept, opened
 from tests.helpers.seeds import single_seeds
 from tests.helpers.token_files import write_tokens
 from torchtitan_diloco import assets
@@ -222,6 +222,7 @@ def test_a_run_and_its_branch_deliver_what_validate_prints(seed, tmp_path, monke
     branch.read(until=branch.budget)
     assert_delivers(branch, shares)
 
+    assert_held_out_is_kept(run.config, branch.config)
     for source in run.config.data.sources:
         name = source.path
         _, training, held_out = opened(run.config, source)

@@ -7,11 +7,11 @@ from difflib import get_close_matches
 from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.stages import stage_names, tables_of, written_plan
+from torchtitan_diloco.config.stages import stage_names, tables_of, written_plan, wrong_shares
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import FILE_PLAN, WEIGHTS
 from torchtitan_diloco.outer.history.stages import plan_in_effect
-from torchtitan_diloco.outer.history.weights import Weight, describe_weights
+from torchtitan_diloco.outer.history.weights import Weight, describe_weights, is_weight, parse_weight, weighed
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.model_record import CORPORA
 from torchtitan_diloco.workflows.check.stored_run import weights_at
@@ -48,8 +48,9 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None, *, ke
         draft.put("checkpoint.initial_load_mixture", False)
     if is_amended or given is not None:
         _write_weights(draft, by_name)
-    read = {name: weight for name, weight in by_name.items() if weight}
-    remark = f"It trains on {describe_weights(read)}"
+    remark = f"It trains on {describe_weights(weighed(by_name))}"
+    if view.data.max_epochs:
+        remark += " as far as data.max_epochs allows"
     if keeps_stages and (stages := _later_stages(view, point, with_weights=given is None)):
         draft.put("stages", stages)
         draft.remarks.append(f"{remark}, and goes through the run's later stages.")
@@ -103,19 +104,30 @@ def _recording_island(run: RunConfig, point: BranchPoint) -> RunConfig:
     return max(island_configs(run), key=lambda view: sum(path in recorded for path in view.data.paths))
 
 
-def _parsed(given: str, names: Sequence[str]) -> list[float]:
-    """Parse a number for each source, or NAME=WEIGHT for those that are read."""
-    form = f"give NAME=WEIGHT,... or a number for each of {', '.join(names)}, with at least one above 0"
+def _parsed(given: str, names: Sequence[str]) -> list[Weight]:
+    """Parse a weight for each source, or NAME=WEIGHT for those that are read. Raises UserError."""
     items = [item.rpartition("=") for item in given.split(",")]
     keys = [name.strip() for name, _, _ in items]
     if not any(keys) and len(keys) == len(names):
         keys = list(names)
     try:
-        numbers = [float(number) for _, _, number in items]
+        values = [parse_weight(text) for _, _, text in items]
     except ValueError:
-        numbers = []
-    if not (all(keys) and any(numbers) and all(0 <= number <= 1e9 for number in numbers)):
-        raise UserError(f"--weights {given}: {form}")
+        values = []
+    if not (all(keys) and any(values) and all(map(is_weight, values))):
+        raise UserError(
+            f"--weights {given}: give NAME=WEIGHT,... or a number for each of {', '.join(names)}, with at least one "
+            "above 0; a weight may also be a share, such as 30%"
+        )
+    _require_sources(keys, names)
+    weights = dict(zip(keys, values, strict=True))
+    if message := next(wrong_shares(weights), None):
+        raise UserError(f"--weights {given}: {message}")
+    return [weights.get(name, 0.0) for name in names]
+
+
+def _require_sources(keys: Sequence[str], names: Sequence[str]) -> None:
+    """Raise UserError unless each of the ``keys`` of --weights is another one of the sources' ``names``."""
     for key, count in Counter(keys).items():
         if key not in names:
             similar = get_close_matches(key, names, n=1)
@@ -123,5 +135,3 @@ def _parsed(given: str, names: Sequence[str]) -> list[float]:
             raise UserError(f"--weights: the run has no source {key}; {remedy}")
         if count > 1:
             raise UserError(f"--weights: {key} is given twice; keep one of its weights")
-    weights = dict(zip(keys, numbers, strict=True))
-    return [weights.get(name, 0.0) for name in names]
