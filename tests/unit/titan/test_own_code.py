@@ -408,6 +408,11 @@ class Clashing(Trainer):
         (team.add_optimizer, 'optimizer.name = "Muon"', "optimizer.name: Lion"),
         (team.add_optimizer, 'optimizer.param_groups = [{pattern = "norm"}]', "optimizer.param_groups: Lion"),
         (team.add_optimizer, 'semi_sync.merge.method = "fisher"', '"Lion", which has no Adam moments'),
+        (
+            team.add_schedule,
+            "training = {tokens = 9000, cooldown_tokens = 1000}",
+            "which InverseSqrtSchedule",
+        ),
         (team.add_loss, "loss.z_loss = 0.1", "loss.z_loss: needs the cross-entropy"),
         (team.add_loss, "loss.num_chunks = 2", "not chunked"),
         (team.add_validator, "validation.sequences = 8", "validation.sequences: SumValidator"),

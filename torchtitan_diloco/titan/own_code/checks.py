@@ -43,6 +43,7 @@ from torchtitan_diloco.titan.own_code.classes import (
     is_own,
     overridden,
     own_classes,
+    replaces,
     stock_base,
 )
 from torchtitan_diloco.titan.own_code.config import override_parts
@@ -62,7 +63,7 @@ def require_usable_parts(run: RunConfig, config: Any) -> None:
     if (name := own_tokenizer(run)) and run.data.sources:
         _require_tokenized(run, config, name)
     schedule = type(config.lr_scheduler)
-    if run.training.cooldown_tokens and "build" in overridden(schedule):
+    if run.training.cooldown_tokens and _builds_own_schedule(schedule):
         raise UserError(
             f"training.cooldown_tokens: sets lr_scheduler.decay_ratio, which {schedule.__qualname__} of job.base may "
             "ignore; remove it, and give the branch training.tokens and a schedule that decays"
@@ -149,10 +150,16 @@ def _require_tokenized(run: RunConfig, config: Any, name: str) -> None:
         )
 
 
+def _builds_own_schedule(kind: type) -> bool:
+    """Return whether the user's code decides the rates. After TorchTitan 0.3, the container's constructor does that."""
+    return "build" in overridden(kind) or (not TITAN_03 and replaces(class_of(kind), "__init__"))
+
+
 def _trial_schedule(config: Any) -> Any:
     """Build the schedule for an optimizer of one parameter. Return None if it needs the real one."""
     optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
-    if not overridden(type(config.lr_scheduler)):
+    schedule = type(config.lr_scheduler)
+    if not (overridden(schedule) or _builds_own_schedule(schedule)):
         return None
     with suppress(Exception):  # the user's code can raise anything, and the trainer checks the real schedule
         return config.lr_scheduler.build(optimizers=[optimizer], training_steps=config.training.steps)
