@@ -45,8 +45,8 @@ else:
 
     from torchtitan_diloco.titan.checkpoint.stored_format import CheckpointManager
     from torchtitan_diloco.titan.engine import BaseDataLoader, MetricsProcessor, Trainer, Validator
+    from torchtitan_diloco.titan.loggers import Loggers as LoggerContainer
     from torchtitan_diloco.titan.model.flavors import ModelSpec
-    from torchtitan_diloco.titan.step_metrics import Loggers as LoggerContainer
 
 DATA_PARALLEL = "batch" if TITAN_03 else "dp"
 """Name of the mesh whose ranks read different data."""

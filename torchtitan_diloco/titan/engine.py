@@ -29,10 +29,15 @@ from torchtitan_diloco.titan.installed import internals, settings
 from torchtitan_diloco.titan.loaders.grain_loader import NoDocuments, build_loader
 from torchtitan_diloco.titan.loaders.partition import Batch, Reader
 from torchtitan_diloco.titan.model.flavors import ModelSpec, routing_agreement
-from torchtitan_diloco.titan.step_metrics import StepMetrics
 from torchtitan_diloco.util.versions import TITAN_04, needs_03
 
-Metrics: Any = metrics.MetricsProcessor if TITAN_04 else StepMetrics
+Metrics: Any
+if TITAN_04:
+    Metrics = metrics.MetricsProcessor
+else:
+    from torchtitan_diloco.titan.step_metrics import StepMetrics
+
+    Metrics = StepMetrics
 
 
 class BaseDataLoader(loader.BaseDataLoader):

@@ -1,4 +1,4 @@
-"""Make TorchTitan's metrics log each step at once, to loggers that two switches select."""
+"""Make TorchTitan's metrics log each step at once, to loggers that two switches select. 0.4 does both itself."""
 
 import logging
 from dataclasses import dataclass, replace
@@ -7,22 +7,10 @@ from typing import Any
 import torch
 from torchtitan.observability import metrics, structured_logger
 
+from torchtitan_diloco.titan.loggers import Loggers
+
 LOGGERS = {"enable_tensorboard": metrics.TensorBoardLogger, "enable_wandb": metrics.WandBLogger}
 """Keys of [metrics], with the logger that each selects."""
-
-
-class Loggers(list[Any]):
-    """Passes each call on to several loggers."""
-
-    add_logger = list.append
-
-    def log(self, values: dict[str, Any], step: int) -> None:
-        for logger in self:
-            logger.log(values, step)
-
-    def close(self) -> None:
-        for logger in self:
-            logger.close()
 
 
 class SteppedWandB(metrics.WandBLogger):

@@ -19,7 +19,7 @@ from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.titan.api import metrics
 from torchtitan_diloco.titan.metrics import WandbCurves
 from torchtitan_diloco.titan.validation import IslandValidator
-from torchtitan_diloco.util.versions import TITAN_03
+from torchtitan_diloco.util.versions import TITAN_03, TITAN_04
 
 
 @pytest.fixture(autouse=True)
@@ -118,7 +118,7 @@ def recorded_wandb_runs(opened: dict[str, dict[int, Any]]) -> Any:
 
 
 def wandb_logger(folder: Path) -> Any:
-    if TITAN_03:
+    if TITAN_03 or TITAN_04:
         return metrics.WandBLogger(str(folder))
     from torchtitan_diloco.titan.step_metrics import SteppedWandB
 
