@@ -35,14 +35,15 @@ def file_mixture(config: RunConfig) -> PlannedMixture:
     """Plan the mixture of a file that ``as_branch`` has resolved. It has no caps unless the corpora are on this machine."""
     training = config.training
     budget = training.tokens or 0
-    begin = budget - training.cooldown_tokens if budget and training.cooldown_tokens else 0
+    origin = origin_progress(config)
+    begin = budget - training.cooldown_tokens if budget and training.cooldown_tokens else origin.merged
     plan = written_plan(config)
     # Without its origin at hand, a cooldown is taken to begin with the stage that its run has reached.
     weights = weights_after(file_weights(config), [stage for stage in plan if stage.at_tokens <= begin])
     if not any(weights.values()):  # such an island reads its sources equally
         weights = dict.fromkeys(weights, 1.0)
     caps = _caps(config)
-    start = Progress(begin, origin_progress(config).read)
+    start = Progress(begin, origin.read)
     later = [stage for stage in plan if stage.at_tokens > begin]
     return PlannedMixture(start, plan_mixture(weights, later, caps, start), caps)
 

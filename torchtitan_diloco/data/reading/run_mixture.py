@@ -11,7 +11,7 @@ from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.history.amendments import COMPUTED_WEIGHTS, Amendment, Changes
 from torchtitan_diloco.outer.history.mixing import Phase, PlannedMixture, Progress, plan_mixture
 from torchtitan_diloco.outer.history.reweighting import Reweighting, reasons_to_plan, reweightings
-from torchtitan_diloco.outer.history.sources import added_sources
+from torchtitan_diloco.outer.history.sources import added_sizes
 from torchtitan_diloco.outer.history.stages import (
     Plan,
     Stage,
@@ -63,13 +63,13 @@ class RunMixture:
         self.run_names = names_in_run(own.sources, agreed)
         self._own_weights = {source.stage_name: source.weight for source in own.sources}
 
-        sizes = {source.stage_name: source.sequences for source in own.sources}
-        sizes |= {name: identity["sequences"] for name, identity in added_sources(agreed).items()}
+        sizes = {source.stage_name: source.sequences for source in own.sources} | added_sizes(agreed)
         self._caps = own.cap.caps(sizes, AgreedBudget.of(agreed).tokens or own.budget)
 
         stage_names = {run_name: stage_name for stage_name, run_name in self.run_names.items()}
-        self._history = {name: each.renamed(stage_names) for name, each in reweightings(agreed).items()}
-        self._latest = next(reversed(self._history.values()), None)
+        self._by_id = {key: each.renamed(stage_names) for key, each in reweightings(agreed).items()}
+        self._history = list(self._by_id.values())  # the changes of the weights, in their order
+        self._latest = self._history[-1] if self._history else None
         self._is_of_release_1_1 = self._latest is not None and self._latest.is_of_release_1_1
 
     # ---- forecasts ---------------------------------------------------------------------------------------------------
@@ -77,7 +77,7 @@ class RunMixture:
     @cached_property
     def later_weights(self) -> dict[int, Mapping[str, float]]:
         """The weights that the `later_stages` will begin with, by their ``at_tokens``."""
-        _, *ahead = self._planned(self._latest_date())
+        _, *ahead = self._planned(self._last_planned_at())
         return {stage.at_tokens: phase.weights for stage, phase in zip(self.later_stages, ahead, strict=True)}
 
     @cached_property
@@ -86,17 +86,17 @@ class RunMixture:
         found: dict[int, Mapping[str, float]] = {}
         in_effect = as_numbers(self._own_weights)
         for amendment in self._agreed:
-            if amendment.id in self._history:
-                in_effect = self._weights_of(self._history[amendment.id])
+            if amendment.id in self._by_id:
+                in_effect = self._weights_of(self._by_id[amendment.id])
             if is_stage(amendment):
                 found[threshold_of(amendment.id)] = in_effect
         return found
 
-    def whole_run(self) -> PlannedMixture:
-        """Return the phases that the run has had, and those up to the end of its budget."""
-        date = self._latest_date()
-        past = [phase for phase in self._past() if phase.begin < date]
-        return PlannedMixture(self._start(), past + self._planned(date), self._caps)
+    def whole_run(self, merged: int) -> PlannedMixture:
+        """Return the phases that a run with these ``merged`` tokens has had, and those up to the end of its budget."""
+        ahead = self._planned(merged if self._is_outdated else self._last_planned_at())
+        past = [phase for phase in self._past() if phase.begin < ahead[0].begin]
+        return PlannedMixture(self._start(), past + ahead, self._caps)
 
     # ---- amendments --------------------------------------------------------------------------------------------------
 
@@ -118,8 +118,9 @@ class RunMixture:
             return tuple(self._agreed)
         first, *_ = plan_mixture(wanted, self.later_stages, self._caps, origin)
         changes = self._to_adopt(first, origin.read if self._caps else None).changes()
-        others = [each for each in self._agreed if each.id not in self._history]
-        return (*others, Amendment(next(iter(self._history), COMPUTED_WEIGHTS), 0, changes))
+        others = [each for each in self._agreed if each.id not in self._by_id]
+        inherited_id = next(iter(self._by_id), None)
+        return (*others, Amendment(inherited_id or COMPUTED_WEIGHTS, 0, changes))
 
     def request(self, merged: int) -> dict[str, Changes]:
         """Return, by id, the amendment that stores the first weights, or that plans the present ones again.
@@ -130,11 +131,11 @@ class RunMixture:
             first, *_ = self._planned(0)
             return {COMPUTED_WEIGHTS: self._to_adopt(first).changes()}
         # One amendment for each reason, so that islands which plan differently cannot take turns for ever.
-        name = f"{COMPUTED_WEIGHTS}-{reasons_to_plan(self._agreed)}"
-        if not self._caps or name in self._history or not self._is_outdated:
+        new_id = f"{COMPUTED_WEIGHTS}-{reasons_to_plan(self._agreed)}"
+        if not self._caps or new_id in self._by_id or not self._is_outdated:
             return {}
         present, *_ = self._planned(merged)
-        return {name: self._to_adopt(present).changes()}
+        return {new_id: self._to_adopt(present).changes()}
 
     @cached_property
     def _is_outdated(self) -> bool:
@@ -146,6 +147,7 @@ class RunMixture:
 
     def _to_adopt(self, phase: Phase, origin_read: Mapping[str, float] | None = None) -> Reweighting:
         """Describe a phase with the run's names, and with what later plans need to know of it."""
+        # A run of release 1.1.0 keeps its rule for as long as its amendments lack the wanted weights.
         needs_wanted = bool(self._caps or _has_shares(phase.wanted)) and not self._is_of_release_1_1
         unread = dict.fromkeys(self._own_weights, 0.0)
         found = Reweighting(
@@ -160,7 +162,7 @@ class RunMixture:
 
     def _planned(self, merged: int) -> list[Phase]:
         """Plan the weights in effect and the later stages, from ``merged`` tokens on."""
-        progress = self._start().after(self._past(), max(merged, self._latest_date()))
+        progress = self._start().after(self._past(), max(merged, self._last_planned_at()))
         planner = plan_stage_by_stage if self._is_of_release_1_1 else plan_mixture
         return planner(self._wanted(), self._usable_stages(), self._caps, progress)
 
@@ -186,7 +188,7 @@ class RunMixture:
 
     def _start(self) -> Progress:
         """Return the progress with which the run began. That of a branch from release 1.1.0 is not recorded."""
-        for each in self._history.values():
+        for each in self._history:
             if each.origin_read is not None and each.since is not None:
                 return Progress(each.since, each.origin_read)
         return Progress()
@@ -194,7 +196,7 @@ class RunMixture:
     def _past(self) -> list[Phase]:
         """Return the phases that have begun. Weights of `amend` count only from the plan that follows them."""
         phases: list[Phase] = []
-        for each in self._history.values():
+        for each in self._history:
             if not phases:
                 phases.append(Phase(self._start().merged, each.before_caps, self._weights_of(each)))
             elif each.since is not None:
@@ -202,9 +204,9 @@ class RunMixture:
                 phases.append(Phase(begin, each.before_caps, self._weights_of(each)))
         return phases
 
-    def _latest_date(self) -> int:
+    def _last_planned_at(self) -> int:
         """Return the merged tokens at which the run has last planned its weights."""
-        return max((each.since or 0 for each in self._history.values()), default=0)
+        return max((each.since or 0 for each in self._history), default=0)
 
 
 def _has_shares(weights: Mapping[str, Weight]) -> bool:

@@ -52,6 +52,11 @@ def run_names(amendments: Iterable[Amendment]) -> dict[str, str]:
     return {source: identity["name"] for source, identity in added_sources(amendments).items()}
 
 
+def added_sizes(amendments: Iterable[Amendment]) -> dict[str, int]:
+    """Return the sequences of each of the `added_sources`."""
+    return {source: identity["sequences"] for source, identity in added_sources(amendments).items()}
+
+
 def source_requests(amendments: Iterable[Amendment], found: Added) -> dict[str, Changes]:
     """Return, by id, an amendment for each of the sources ``found`` at a site that the run has yet to identify."""
     added = added_sources(amendments)

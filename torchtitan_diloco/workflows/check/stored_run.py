@@ -78,7 +78,7 @@ from torchtitan_diloco.net.mark_status import requests_at
 from torchtitan_diloco.net.tokens import RunKey
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.observe.summary.island_log import has_pending_request
-from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.budget import AgreedBudget, Budget
 from torchtitan_diloco.outer.description import agreed_in
 from torchtitan_diloco.outer.history.amendments import (
     AMENDABLE,
@@ -89,6 +89,7 @@ from torchtitan_diloco.outer.history.amendments import (
     TOKENS,
     WEIGHTS,
     Amendment,
+    adopt,
     differences,
 )
 from torchtitan_diloco.outer.history.in_effect import (
@@ -110,11 +111,13 @@ from torchtitan_diloco.outer.history.stages import (
 )
 from torchtitan_diloco.outer.history.weights import Weight, describe_weight, fractions
 from torchtitan_diloco.outer.samples.leases import ELASTIC
+from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.spec import CORPUS_FACTS, MANIFEST, OPTIONAL
 from torchtitan_diloco.store.amendment_requests import asked
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import HubPaths, StepPaths
 from torchtitan_diloco.store.hub_state import stored_manifest
+from torchtitan_diloco.store.milestones import tokens_in
 from torchtitan_diloco.store.model_record import CORPORA, ModelRecord
 from torchtitan_diloco.store.rollbacks import newest_request, read_snapshot
 from torchtitan_diloco.workflows.check.hub_defaults import can_ask
@@ -146,7 +149,7 @@ class Amended:
         pending: The requests that wait at the island or at the hub, by id.
         sources: Those of the file. If they are unknown, amended weights are taken in their order.
         may_be_behind: Whether another site may have amended the run since. No finding is then an error.
-        inherited: The merged tokens that the run has begun with, if it is a branch.
+        inherited, merged: The merged tokens that a branch has begun with, and about those that the run has now.
     """
 
     config: RunConfig
@@ -155,6 +158,7 @@ class Amended:
     sources: Sequence[ListedSource] = ()
     may_be_behind: bool = False
     inherited: int = 0
+    merged: int = 0
 
     @property
     def _amendments(self) -> tuple[Amendment, ...]:
@@ -188,14 +192,22 @@ class Amended:
         return config
 
     def mixture(self) -> RunMixture:
-        """Plan as the island's job does, from the amendments that the run has adopted."""
+        """Plan as the island's job does, once the run has adopted the pending requests and the file's budget."""
         config = self.config
         weights = file_weights(config)
         sources = [replace(source, weight=weights[source.stage_name]) for source in self.sources]
         own = OwnMixture(written_plan(config), sources, config.training.tokens or 0, EpochCap.of(config))
-        # A pending list of weights has no names yet.
-        amendments = [each for each in self._amendments if not isinstance(each.new_value(WEIGHTS), list)]
-        return RunMixture(own, amendments, self.inherited)
+        pending = {name: self._with_named_weights(request) for name, request in self.pending.items()}
+        amendments = with_pending(self.adopted, pending)
+        raised = Budget(own.budget).request(amendments)
+        return RunMixture(own, adopt(amendments, raised, ENDLESS), self.inherited)
+
+    def _with_named_weights(self, request: Request) -> Request:
+        """`amend` gives the weights as a list, in the order of the file's sources."""
+        weights = request.get(WEIGHTS)
+        if not isinstance(weights, list):
+            return request
+        return {**request, WEIGHTS: dict(zip(stage_names(self.config.data.sources), weights, strict=False))}
 
     def findings(self, before: RunConfig | None, file: Path) -> Iterator[Finding]:
         """Yield an error for each edit that would change nothing, and a note for any other value that the run overrides.
@@ -381,7 +393,7 @@ def mixture_in_effect(config: RunConfig) -> PlannedMixture | None:
     with suppress(UserError, *_MALFORMED):
         known = _amended_here(with_known_cooldown(config))
         if known.sources and any(WEIGHTS in each.changes for each in known.adopted):
-            return known.mixture().whole_run()
+            return known.mixture().whole_run(known.merged)
     return None
 
 
@@ -443,7 +455,8 @@ def _amended(
     sources = _listed(config, corpora) if corpora.keys() >= set(config.data.paths) else []
     may_be_behind = len(config.island_ids) > 1 and not _is_of_run(hub, config)
     origin = origin_of(outer) or UNKNOWN_ORIGIN
-    return Amended(config, adopted, pending, sources, may_be_behind, origin.tokens)
+    merged = tokens_in(outer, {}) if outer else 0
+    return Amended(config, adopted, pending, sources, may_be_behind, origin.tokens, merged)
 
 
 def _listed(config: RunConfig, corpora: Identities) -> list[ListedSource]:
