@@ -35,7 +35,7 @@ from torchtitan_diloco.outer.samples.assignment import FIRST_SEQUENCE
 from torchtitan_diloco.semi_sync.data.counted import CountedBatches
 from torchtitan_diloco.titan.api import LRSchedulersContainer, metrics
 from torchtitan_diloco.titan.loaders.upstream import FoldedData, first_digest
-from torchtitan_diloco.titan.own_code.checks import require_loader_parts
+from torchtitan_diloco.titan.own_code.checks import require_loader_parts, require_usable_parts
 from torchtitan_diloco.util.versions import TITAN_03
 
 if TITAN_03:
@@ -408,11 +408,6 @@ class Clashing(Trainer):
         (team.add_optimizer, 'optimizer.name = "Muon"', "optimizer.name: Lion"),
         (team.add_optimizer, 'optimizer.param_groups = [{pattern = "norm"}]', "optimizer.param_groups: Lion"),
         (team.add_optimizer, 'semi_sync.merge.method = "fisher"', '"Lion", which has no Adam moments'),
-        (
-            team.add_schedule,
-            "training = {tokens = 9000, cooldown_tokens = 1000}",
-            "which InverseSqrtSchedule",
-        ),
         (team.add_loss, "loss.z_loss = 0.1", "loss.z_loss: needs the cross-entropy"),
         (team.add_loss, "loss.num_chunks = 2", "not chunked"),
         (team.add_validator, "validation.sequences = 8", "validation.sequences: SumValidator"),
@@ -433,6 +428,14 @@ def test_validate_refuses_by_name(use, change, text, message, capsys):
     use(change, text=f'job.base = "team:config"\nsemi_sync.method = "diloco"\n{text}')
     code, output = validate(capsys)
     assert code == 2 and message in output, output
+
+
+def test_a_cooldown_is_refused_with_a_schedule_that_would_ignore_it(use):
+    use(team.add_schedule)
+    run = load_config("run.toml").config
+    run.training.cooldown_tokens = 1000
+    with pytest.raises(UserError, match="which InverseSqrtSchedule"):
+        require_usable_parts(run, island_config())
 
 
 def test_validate_names_what_is_wrapped_replaced_and_changed(use, capsys):
