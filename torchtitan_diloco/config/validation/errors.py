@@ -99,6 +99,8 @@ class Problems:
         hint = _character_hint(written[int(at[2]) - 1 :][:1]) if at and at[1] else ""
         if count := re.search(r"tokens\s*=\s*([0-9.]+ ?[KMBT])\b", written, re.IGNORECASE):
             hint = f'; write "{count[1]}" in quotes'
+        elif share := re.search(r"=\s*([0-9.]+ ?%)", written):
+            hint = f'; write "{share[1]}" in quotes'
         self.add(line, "", f"is not valid TOML: {what}{column}{hint}")
 
     def raise_if_any(self) -> None:
