@@ -239,6 +239,7 @@ def test_longer_sequences_come_from_the_same_corpora(capsys):
     assert_held_out_is_kept(load_config("main.toml").config, config)
 
 
+@pytest.mark.slow
 def test_longer_sequences_fit_a_validation_corpus_and_the_models_context():
     text = MAIN.replace("dim = 32", "dim = 32, max_seq_len = 16")
     Path("main.toml").write_text(text.replace("validation.enable = false", VALIDATION))
@@ -249,6 +250,7 @@ def test_longer_sequences_fit_a_validation_corpus_and_the_models_context():
     assert events(Path("outputs/anneal/island-0"), "validation")
 
 
+@pytest.mark.slow
 def test_eval_scores_the_same_held_out_tokens_with_longer_sequences(capsys):
     branch("--cooldown 320 --seq-len 32")
     train("anneal.toml")
@@ -318,6 +320,7 @@ def test_a_branch_that_changes_nothing_has_the_runs_rates_and_stages():
     assert len(of_branch) == 2
 
 
+@pytest.mark.slow
 def test_a_branch_ends_where_amend_has_let_its_run_end():
     Path("short.toml").write_text(MAIN)
     Path("outputs/short/island-0").mkdir(parents=True)
@@ -334,6 +337,7 @@ def test_given_weights_outlast_the_later_stages():
     assert branch("--at 512 --weights web=1")["stages"] == [{"at_tokens": 704, "lr_scale": 0.25}]
 
 
+@pytest.mark.slow
 def test_a_branch_that_began_with_release_1_1_0_keeps_its_order_and_held_out_text(monkeypatch):
     """That release placed the held-out blocks on the longer sequences, and had neither key."""
     branch("--cooldown 320 --seq-len 32")
