@@ -22,7 +22,6 @@ def values(kind: Kind) -> st.SearchStrategy[Any]:
         "int": st.integers(1, 9) | st.integers(-(1 << 63), (1 << 63) - 1),
         "float": st.floats(0, 0.9) | st.floats(allow_nan=False, allow_infinity=False),
         "str": TEXT,
-        "weight": st.floats(0, 9) | st.sampled_from(["tokens", "30%"]),
         "numbers": st.dictionaries(st.sampled_from(["web", "code"]), st.floats(0, 9)),
     }
     if kind.base == "choice":

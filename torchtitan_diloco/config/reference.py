@@ -63,14 +63,7 @@ this list sets it.
 No number may be negative unless its type says so. The type *seconds* is a positive number of at most {longest_s:,}.
 """
 
-_TYPES = {
-    "bool": "boolean",
-    "int": "integer",
-    "float": "number",
-    "str": "string",
-    "weight": "number",
-    "numbers": "table",
-}
+_TYPES = {"bool": "boolean", "int": "integer", "float": "number", "str": "string", "numbers": "table"}
 _SHORT_TYPES = {
     "integer, at least 0": "integer",
     "integer, at least 1": "positive integer",

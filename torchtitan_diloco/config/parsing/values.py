@@ -34,7 +34,6 @@ _MUST_BE = {
     "str": "a string",
     "choice": "a string",
     "list": "an array",
-    "weight": 'a number, or a share such as "30%"',
     "numbers": "a table of numbers, such as { web = 3, code = 1 }",
     "table": "a table",
 }
@@ -83,6 +82,8 @@ def check_value(kind: Kind, value: Any) -> Any:
     if kind.optional and value == "none":
         return None
     if kind.base == "float":
+        if kind.has_shares and is_share(value):
+            return parse_weight(value)
         if isinstance(value, int) and not isinstance(value, bool):
             value = _to_float(value)
         if isinstance(value, float):
@@ -118,16 +119,9 @@ def check_value(kind: Kind, value: Any) -> Any:
             return value
         if kind.choices:
             raise WrongValue(f"must be an array, {_one_of(kind.choices)}, got {describe_value(value)}")
-    elif kind.base == "weight":
-        if is_share(value):
-            return parse_weight(value)
-        if value in kind.choices:
-            return value
-        if type(value) in (int, float):
-            return check_value(Kind(base="float"), value)
     elif kind.base == "numbers":
         if isinstance(value, dict):
-            return _check_numbers(Kind(base="weight" if kind.has_shares else "float"), value)
+            return _check_numbers(Kind(base="float", has_shares=kind.has_shares), value)
     elif isinstance(value, str):
         if kind.base == "choice" and value not in kind.choices:
             near = nearest_choice(value, kind.choices)
@@ -138,6 +132,8 @@ def check_value(kind: Kind, value: Any) -> Any:
 
 
 def _expected(kind: Kind) -> str:
+    if kind.base == "float" and kind.has_shares:
+        return 'a number, or a share such as "30%"'
     examples = ', such as 2.5e12 or "250B" (K, M, B or T)' if kind.exponent else ""
     return _MUST_BE[kind.base] + examples
 
@@ -184,7 +180,7 @@ def _without_quotes(kind: Kind, value: object) -> str:
         parse_text(kind, value)
     except WrongValue:
         return ""
-    return f"; write {value} without quotes" if kind.base in ("bool", "int", "float", "weight") else ""
+    return f"; write {value} without quotes" if kind.base in ("bool", "int", "float") else ""
 
 
 def parse_text(kind: Kind, text: str) -> Any:
@@ -210,7 +206,7 @@ def parse_text(kind: Kind, text: str) -> Any:
         if not _INTEGER.fullmatch(text) or len(text) > 40:
             raise WrongValue(f"must be {_expected(kind)}, got {_quoted(text)}")
         return check_value(kind, int(text.replace("_", "")))
-    if kind.base == "float" or (kind.base == "weight" and not is_share(text) and text not in kind.choices):
+    if kind.base == "float":
         try:
             number = float(text)
         except ValueError:

@@ -19,7 +19,7 @@ from torchtitan_diloco.outer.registry import OPTION_TABLES, is_option
 class Kind:
     """The type of a key. ``optional`` = may be absent (None); TOML itself has no null."""
 
-    base: Literal["bool", "int", "float", "str", "choice", "list", "weight", "numbers", "table"]
+    base: Literal["bool", "int", "float", "str", "choice", "list", "numbers", "table"]
     optional: bool = False
     choices: tuple[str, ...] = ()
     item: "Kind | None" = None
@@ -27,14 +27,14 @@ class Kind:
     exponent: bool = False
     """Whether an integer may be written as a float or with a suffix, such as 2.5e12 or "2.5T"."""
     has_shares: bool = False
-    """Whether a table of numbers may have shares too, such as "30%"."""
+    """Whether a number, or each one in a table, may be a share such as "30%"."""
 
 
 def kind_of(annotation: Any) -> Kind:
     """Kind of a field annotation of the schema; TypeError for one the loader could not check."""
     origin, args = get_origin(annotation), get_args(annotation)
     if annotation == Weight:
-        return Kind(base="weight", choices=(BY_TOKENS,))
+        return Kind(base="float", choices=(BY_TOKENS,), has_shares=True)
     if origin in (types.UnionType, typing.Union):
         if get_origin(args[0]) is Literal and type(None) not in args:  # a keyword, or a list or an integer
             return replace(kind_of(args[1]), choices=get_args(args[0]))
