@@ -147,7 +147,12 @@ class Site:
         if self.tokens:
             data["tokens"] = self.tokens
         if self.stages:
-            listed = [ListedSource(path=s.name, stage_name=s.name, name=s.name) for s in learner.sources]
+            listed = [
+                ListedSource(
+                    path=s.name, stage_name=s.name, name=s.name, sequences=s.samples, weight=s.weight
+                )
+                for s in learner.sources
+            ]
             data |= {"stages": self.stages, "sources": listed}
         setup = setup_of(
             self.config, self.steps, number, learner.replica, self.folder, incarnation=f"job{self.jobs}",

@@ -19,6 +19,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig
 from torchtitan_diloco.data.reading.streams import shares_of
 from torchtitan_diloco.data.reading.walk import LeaseWalk
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.outer.history.reweighting import reweightings
 from torchtitan_diloco.outer.history.stages import Stage
 
 STEPS = 160
@@ -33,8 +34,10 @@ SLACK = 3
 class Counting(LeasedFeed):
     """Counts each source's samples in the steps that the site's model has, and the samples that were due."""
 
-    def __init__(self, island, batch_size=BATCH, weights=WEIGHTS):
-        sources = [source(name, 10**9, weight=weight) for name, weight in weights.items()]
+    def __init__(self, island, batch_size=BATCH, weights=WEIGHTS, sizes=None):
+        sources = [
+            source(name, (sizes or {}).get(name, 10**9), weight=weight) for name, weight in weights.items()
+        ]
         super().__init__(sources, batch_size, island)
         self.model = nn.ParameterList(torch.zeros(2) for _ in range(FRAGMENTS))
         self.replica = Replica([self.model], [])
@@ -134,6 +137,30 @@ def test_each_source_gets_its_share_through_stops_kills_a_purge_and_a_stage(tmp_
         assert due.min() > 3 and np.abs(read - due).max() <= 2 * SLACK
         # No stretch of the sequence is drawn twice, except for steps that a kill has discarded.
         assert len({step for step, *_ in record.steps}) > 0.8 * len(record.steps)
+
+
+@pytest.mark.parametrize("method", ["diloco", "decoupled"])
+def test_a_cap_and_a_share_hold_at_a_hub_through_stages_and_stops(tmp_path, method):
+    """Without the cap, "b" would have a quarter of the run. It may have a tenth, all in the first half."""
+    budget = 2 * STEPS * BATCH
+    learners = [
+        Counting(island, weights={"a": 1.0, "b": 1.0, "c": 0.0}, sizes={"b": budget // 10})
+        for island in range(2)
+    ]
+    _, b, c = (each.name for each in learners[0].sources)
+    capped = {"data.shared": True, "data.max_epochs": 1, "data.held_out": 0.0, "training.seq_len": 1}
+    with virtual_network() as network:
+        steady, stopping = sites = sites_of(network, tmp_path, method, learners)
+        for site in sites:
+            site.tokens = budget
+            site.settings = site.settings | capped
+            site.stages = [Stage(budget // 2, {b: 0.0, c: "30%"}, keeps_others=True)]
+        run(network, steady.run_job, lambda: [stopping.run_job(seconds) for seconds in (40, 60, 1000)])
+    plans = reweightings(steady.method.loop.live_config.agreed).values()
+    first, second = (list(shares_of(each.weights).values()) for each in plans)
+    assert first == pytest.approx([0.804, 0.196, 0], abs=1e-3) and second == pytest.approx([0.7, 0, 0.3])
+    for learner in learners:
+        assert learner.record.steps[-1][2] == pytest.approx(BATCH * np.array(second))
 
 
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
