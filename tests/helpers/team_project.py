@@ -13,6 +13,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torchtitan.config.override import apply_overrides, derive
+from torchtitan.models.common import embedding
 from torchtitan.models.llama3.model import Llama3Model
 
 from harness.real_run import REPO
@@ -24,18 +25,17 @@ from torchtitan_diloco.titan.exports import load_export
 from torchtitan_diloco.util.versions import TITAN_03, TITAN_04
 
 if TITAN_03:
-    from torchtitan.models.common import Embedding
     from torchtitan.models.qwen3.config_registry import qwen3_moe_debug
 else:
-    from torchtitan.models.common.embedding import VocabParallelEmbedding as Embedding
     from torchtitan_recipes.tests.models.qwen3 import qwen3_moe_debug
 
     from torchtitan_diloco.titan.attributes import assign
     from torchtitan_diloco.titan.cpu import kernels
     from torchtitan_diloco.titan.installed import internals, settings
 
-__all__ = ["Embedding", "qwen3_moe_debug"]
+__all__ = ["qwen3_moe_debug"]
 
+Embedding = embedding.Embedding if TITAN_03 or TITAN_04 else embedding.VocabParallelEmbedding
 PROJECT = REPO / ("tests/helpers/team_project_03" if TITAN_03 else "examples/team_project")
 _PATHS = (
     {"model": "model_spec.model"}
