@@ -177,7 +177,9 @@ def test_without_reattached_gradients_the_island_stops_in_the_next_step(on_simul
     run = new_run("graphs")
     message = on_simulator(job_that_loses_its_gradients, run=str(run))
     # The first validation drops the gradients. Before torch 2.15, only the save after the rejection does.
-    cause = events(run / "island-0", "validation" if torch.__version__ >= "2.15" else "outlier")[0]
+    kind = "validation" if torch.__version__ >= "2.15" else "outlier"
+    # Later versions of TorchTitan capture after two eager passes, so in the step of the first comparison.
+    cause = events(run / "island-0", kind if TITAN_03 else "comparison")[0]
     assert f"no parameter has a gradient in step {cause['step'] + 1};" in message
     assert "training.disable_cuda_graphs = true" in message
 

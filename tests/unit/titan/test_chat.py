@@ -67,7 +67,6 @@ def test_an_island_gets_the_same_half_on_either_version_and_resumes_in_it(
 
 
 @pytest.mark.ci
-@pytest.mark.titan03
 def test_an_appended_conversation_stops_the_job_until_the_data_may_begin_again(tmp_path: Path) -> None:
     one = "semi_sync.num_islands=1"
     again = 'checkpoint.exclude_from_loading=["dataloader"]'

@@ -115,7 +115,6 @@ def test_another_number_of_islands_stops_the_job(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.titan03
 def test_a_job_without_a_checkpoint_continues_the_parts_of_one_with_more_ranks(tmp_path: Path) -> None:
     merged = {Series(0, 0, f"1x2x{SEQ_LEN}x1").stream(part): 2 for part in range(2)}
     follow = CountedBatches.follow

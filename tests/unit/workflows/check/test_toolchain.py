@@ -35,6 +35,7 @@ def test_each_missing_tool_is_a_row(missing: str, tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.slow
+@pytest.mark.titan03  # 0.5 trains on a CPU without Triton
 def test_a_trainer_without_triton_ends_its_chain_with_the_remedy(tmp_path: Path) -> None:
     program = "import sys; sys.modules['triton'] = None; from torchtitan_diloco import train; train.main()"
     arguments = [
