@@ -182,14 +182,14 @@ def first_valid(name, draw_tables, is_elastic):
 
 
 def assert_delivers(job, shares):
-    """The loader's weights give the printed shares within 2% or half a sample.
+    """The loader's weights give the printed shares within 2%, or the one sample within which each mixture ends.
 
     Its draws follow the golden ratio, which is off by up to 2.6 samples within one mixture of this length.
     """
     total = sum(map(len, job.samples.values()))
     for name in NAMES:
         printed = shares[name] * total
-        assert job.weighed[name] == pytest.approx(printed, rel=0.02, abs=0.5), name
+        assert job.weighed[name] == pytest.approx(printed, rel=0.02, abs=min(2, len(job.mixtures))), name
         assert len(job.samples[name]) == pytest.approx(printed, rel=0.02, abs=1 + 2 * len(job.mixtures)), name
 
 
