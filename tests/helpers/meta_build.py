@@ -59,7 +59,10 @@ def build(recipe):
     resolved = load_config(recipe, ["--island.id=0", *WITHOUT_INPUTS])
     config = trainer_config(resolved)
     try:
-        with mock.patch.object(torch.nn.Module, "to_empty", stop):
+        with (
+            mock.patch.object(torch.nn.Module, "to_empty", stop),
+            mock.patch.object(type(config.dataloader), "build"),
+        ):
             config.build()
     except Built as built:
         return resolved.config, dict(canonical_tensors(built.args))

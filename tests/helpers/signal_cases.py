@@ -223,6 +223,10 @@ class WorkerLoader(DataLoader[Any], BaseDataLoader):
     def __init__(self, config: Config, *, local_batch_size: int, **_: Any) -> None:
         super().__init__(Rows(), batch_size=local_batch_size, num_workers=config.num_workers)
 
+    def __bool__(self) -> bool:
+        """TorchTitan tests the loader before it closes it, for which Python would ask endless rows for their length."""
+        return True
+
     def state_dict(self) -> dict[str, Any]:
         return {}
 

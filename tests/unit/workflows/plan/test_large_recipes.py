@@ -10,6 +10,7 @@ import pytest
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.util.units import size
+from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.plan import timing
 from torchtitan_diloco.workflows.plan.estimate import estimate
 from torchtitan_diloco.workflows.plan.links import parse_link
@@ -109,14 +110,18 @@ def test_the_docs_quote_the_model(recipe):
     assert " | ".join(cells) in (REPO / "docs/measurements.md").read_text()
 
 
+ALL_REDUCES = 7 if TITAN_03 else 1
+"""Of HSDP in a step of seven passes. Later versions wait for the last pass."""
+
+
 @pytest.mark.parametrize(
     "setting, bytes_per_parameter",
     [
         ("fsdp_reshard_after_forward=always", 7 * 8 * 15 / 16),
         ("fsdp_reshard_after_forward=never", 7 * 6 * 15 / 16),
         ("tensor_parallel_degree=4", 28 * 6 * 15 / 16),
-        ("data_parallel_replicate_degree=16", 7 * 8 * 15 / 16),
-        ("data_parallel_replicate_degree=2", 7 * (6 * 7 / 8 + 4 / 8)),
+        ("data_parallel_replicate_degree=16", ALL_REDUCES * 8 * 15 / 16),
+        ("data_parallel_replicate_degree=2", 7 * 6 * 7 / 8 + ALL_REDUCES * 4 / 8),
         ("pipeline_parallel_degree=16", 0),
     ],
 )
