@@ -28,7 +28,7 @@ class _Masks(NamedTuple):
 
 
 def _masks_of_one_shape(kernels: Any) -> None:
-    """Give TorchTitan 0.4 one mask per microbatch. Like a BlockMask, and unlike the CPU's masks, a graph can take it."""
+    """Make one mask for a flat microbatch. Like a BlockMask, and unlike the CPU's masks, a graph can take it."""
     build = kernels.DocumentMasks
     kernels.DocumentMasks = lambda positions, length: _Masks(build(positions, len(positions)).masks)
 

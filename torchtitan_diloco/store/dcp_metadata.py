@@ -62,12 +62,12 @@ def first_failure(error: CheckpointException) -> tuple[int, str]:
 
 
 def has_stacked_projections(folder: str) -> bool:
-    """Whether plain TorchTitan 0.4 wrote the checkpoint. False if it is unreadable, which loading reports."""
+    """Whether plain TorchTitan 0.4 or later wrote the checkpoint. False if it is unreadable, which loading reports."""
     with suppress(UserError):
         return is_stacked(stored_keys(folder, ""))
     return False
 
 
 def is_stacked(keys: Iterable[str]) -> bool:
-    """Whether these are the flat keys of a checkpoint of plain TorchTitan 0.4."""
+    """Whether these are the flat keys of a checkpoint of plain TorchTitan 0.4 or later."""
     return any(key.endswith((".w13.weight", ".wqkv.weight")) for key in keys)

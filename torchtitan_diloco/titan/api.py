@@ -1,4 +1,4 @@
-"""The TorchTitan classes that we extend, with the interface of 0.3 whichever version is installed."""
+"""The TorchTitan classes that we extend, with one interface whichever version is installed."""
 
 import logging
 import math

@@ -35,7 +35,7 @@ class GraphSafeTrainer(Trainer):
             if parameter.grad is not gradient:
                 parameter.grad = gradient.zero_()
         loss = super().forward_backward_step(**tree_map_only(torch.Tensor, torch.clone, batch))
-        # By default, TorchTitan 0.4 captures all passes of a step together, and attaches their gradients itself.
+        # Since 0.4, TorchTitan by default captures all passes of a step together, and attaches their gradients itself.
         if getattr(training, "cuda_graph_per_microbatch_group", True):
             parameters = model_parameters(self.model_parts)
             self._gradients = [(p, p.grad) for p in parameters if p.grad is not None]

@@ -8,7 +8,7 @@ from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.util.versions import TITAN_03, installed
 
-ONLY_04 = pytest.mark.skipif(TITAN_03, reason="needs TorchTitan 0.4")
+SINCE_04 = pytest.mark.skipif(TITAN_03, reason="needs TorchTitan 0.4 or later")
 WITH_ATTN_GYM = pytest.mark.skipif(
     not (not TITAN_03 and installed("attn-gym")), reason="needs TorchTitan 0.4 and attn-gym"
 )
@@ -21,9 +21,9 @@ LORA = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel_lora"
     "model, layers, base",
     [
         pytest.param("deepseek_v4", 3, "", marks=WITH_ATTN_GYM, id="deepseek_v4"),
-        pytest.param("muse_spark", 2, "", marks=ONLY_04, id="muse_spark"),
+        pytest.param("muse_spark", 2, "", marks=SINCE_04, id="muse_spark"),
         pytest.param("deepseek_v3", 1, MTP, id="mtp"),
-        pytest.param("llama3", 1, LORA, marks=ONLY_04, id="lora"),
+        pytest.param("llama3", 1, LORA, marks=SINCE_04, id="lora"),
     ],
 )
 def test_a_model_learns_resumes_and_evaluates(model: str, layers: int, base: str, tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_a_model_learns_resumes_and_evaluates(model: str, layers: int, base: str
     assert scored == pytest.approx(losses[7], abs=1e-2)
 
 
-@pytest.mark.skipif(not TITAN_03, reason="TorchTitan 0.4 chunks this loss")
+@pytest.mark.skipif(not TITAN_03, reason="later versions chunk this loss")
 def test_chunks_are_refused_for_a_loss_that_has_none(tmp_path: Path) -> None:
     run = held_out_run.write_run(tmp_path / "run", model="deepseek_v3", layers=1)
     file = run / "config.toml"

@@ -99,7 +99,7 @@ def _removed_settings(config: RunConfig) -> Iterator[str]:
 
 
 def _unsupported_layouts(config: RunConfig) -> Iterator[str]:
-    """Yield a message for each parallelism that TorchTitan 0.4 lacks for this model."""
+    """Yield a message for each parallelism that TorchTitan lacks for this model."""
     for name in ("pipeline_parallel_degree", "context_parallel_degree"):
         if config.model.name == "deepseek_v4" and getattr(config.parallelism, name) > 1:
             yield f'parallelism.{name}: TorchTitan does not support it for "deepseek_v4"; set it to 1'

@@ -154,7 +154,7 @@ class WholeTensorInit:
             return
         # Starts from the present values, since an initialiser may skip a parameter or change a part of it only.
         whole = param.full_tensor().detach()
-        # Within a mesh, the initialisers of 0.4 take a plain tensor for a tensor-parallel shard.
+        # Within a mesh, the initialisers of later versions take a plain tensor for a tensor-parallel shard.
         with nullcontext() if TITAN_03 else set_current_spmd_mesh(None):
             self.init(whole)
         # src_data_rank=None: cut the local copy, send nothing.

@@ -45,7 +45,7 @@ def architecture(spec: Any) -> dict[str, Any]:
         own = fields_of(config)
         for name in _DETAILS.intersection(own):
             value = own[name]
-            if is_dataclass(value):  # TorchTitan 0.4 has a class where 0.3 has its name
+            if is_dataclass(value):  # TorchTitan 0.3 has the name of this class instead
                 value = type(value).__qualname__.removesuffix(".Config").lower()
             if isinstance(value, int | float | str | None):
                 values[name][value] = None

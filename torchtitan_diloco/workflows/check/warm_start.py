@@ -181,7 +181,7 @@ def _plain_findings(config: RunConfig, folder: Path) -> Iterator[Finding]:
 
     checkpoint = config.checkpoint
     headers = dcp_headers(str(folder))
-    # Only TorchTitan 0.4 knows the names of its own tensors.
+    # Only TorchTitan 0.4 and later know the names of their own tensors.
     wanted = Wanted() if is_stacked(headers) else _wanted(config, titan_tensors)
     if dropped := match_dcp(str(folder), headers, wanted).warning:
         yield Finding(f"{SETTING}: {dropped}", _KEEP_LAYERS)

@@ -225,7 +225,7 @@ def _fsdp_bytes(job: Job, parameters: int, passes: float) -> float:
     gradients = needed * DTYPE_BYTES[training.mixed_precision_reduce]
     among_shards = (gathered + gradients) * (1 - 1 / shards)
     among_replicas = 2 * gradients / shards * (1 - 1 / replicas)
-    all_reduces = passes if TITAN_03 else 1  # TorchTitan 0.4 waits for the last pass
+    all_reduces = passes if TITAN_03 else 1  # later versions wait for the last pass
     return passes * among_shards + all_reduces * among_replicas
 
 

@@ -1,4 +1,4 @@
-"""What only TorchTitan 0.4 has: its own checkpoints, fused tensors and flat batches."""
+"""What TorchTitan has since 0.4: its own checkpoints, fused tensors and flat batches."""
 
 from pathlib import Path
 
@@ -23,7 +23,7 @@ from torchtitan_diloco.titan.model.loss import next_token_loss
 from torchtitan_diloco.titan.model.spec import model_spec
 
 
-def test_a_plain_04_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> None:
+def test_a_plain_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> None:
     config = checkpointed_island.config_of(tmp_path / "plain", 7, None)
     config.checkpointer = CheckpointManager.Config(interval=4, keep_latest_k=0)
     with tiny.single_rank():
