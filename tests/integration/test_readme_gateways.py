@@ -1,5 +1,6 @@
 """The README's first example on islands of two gateways, through a kill and a rejoin."""
 
+import re
 import signal
 from contextlib import ExitStack
 
@@ -8,19 +9,21 @@ import pytest
 from harness.ports import free_port
 from harness.real_run import RunFolder
 from tests.helpers import event_schema
-from tests.helpers.doc_pages import follow, running
-from tests.helpers.readme_run import LAPTOP_COMMANDS, LAPTOP_FILE, README
+from tests.helpers.doc_pages import running
+from tests.helpers.readme_run import LAPTOP_COMMANDS, write_example
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.util.phases import PHASES
 
-pytestmark = [pytest.mark.real_processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.torchft, pytest.mark.real_processes, pytest.mark.timeout(900)]
 
 
 def test_islands_of_two_gateways_train_through_a_kill_and_a_rejoin(tmp_path):
-    follow([block for block in README if block[0] == "python"], tmp_path)
+    write_example(tmp_path, free_port())
+    file = tmp_path / "run.toml"
     # With the README's budget, one island could finish alone while the other restarts.
-    text = LAPTOP_FILE.replace("29510", str(free_port())).replace("100_000", "1_000_000")
-    (tmp_path / "run.toml").write_text(f"{text}\nisland.gateways = 2\n")
+    file.write_text(
+        re.sub(r"training.tokens = \S+", "training.tokens = 1_000_000\nisland.gateways = 2", file.read_text())
+    )
     lighthouse, *commands = (
         each.replace("--standalone", "--standalone --nproc_per_node 2") for each in LAPTOP_COMMANDS
     )

@@ -79,21 +79,23 @@ class ShardedCompressor(Compressor):
         part: Extent,
     ) -> float:
         """Run on a gateway. With ``anchor``, the delta's buffer holds the local parameters; return its squared norm then."""
-        local = Flat(values[DELTA])
-        delta = (
-            None if anchor is None else PseudoGradient(self._fragments[fragment], anchor, local, part.start)
-        )
+        delta = None
+        if anchor is not None:
+            delta = PseudoGradient(self._fragments[fragment], anchor, Flat(values[DELTA]), part.start)
         seed = noise_seed(self._setup.run_id, slot, fragment, self._setup.island)
         segments = self.merge.segments(fragment, slot, chosen=values)
         if residual is None:  # the encoder subtracts tile by tile
-            encode_part(
-                segments, part, {**values, DELTA: delta or values[DELTA]}, payload, seed, keep_error=False
+            sources: Mapping[str, torch.Tensor | Values] = (
+                values if delta is None else {**values, DELTA: delta}
             )
+            encode_part(segments, part, sources, payload, seed, keep_error=False)
         else:
-            whole(delta or local).add_(residual)  # in place
+            if delta is not None:
+                whole(delta)  # in place
+            values[DELTA].add_(residual)
             encode_part(segments, part, values, payload, seed, keep_error=True)
             decayed(values[DELTA], self._setup.config.codec.error_decay)
-        return delta.square if delta else 0.0
+        return 0.0 if delta is None else delta.square
 
     def blank(self, fragment: int, slot: int = 0) -> torch.Tensor:
         return _zeroed(self._new_payload(fragment, slot))
