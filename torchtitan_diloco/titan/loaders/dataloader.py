@@ -215,7 +215,7 @@ class CorpusDataLoader(BaseDataLoader):
         wanted = {names[path]: weight for path, weight in self._wanted.items()}
         later = [stage for stage in config.stages if stage.at_tokens > config.origin.merged]
         first, *_ = plan_mixture(wanted, later, caps, config.origin)
-        return [first.weights[name] for name in wanted]
+        return [first.weights[names[table.path]] for table in self.tables]
 
     def holds(self) -> dict[str, str]:
         """The shards this island may read, by source."""
