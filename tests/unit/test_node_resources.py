@@ -49,7 +49,7 @@ def test_a_rank_that_torchrun_has_bound_to_one_core_raises_no_alert(gpu_job, mon
 @pytest.mark.parametrize(
     "routed, present, nccl, expected",
     [
-        ("eno1", "ib1 ib0", "", "ib0"),
+        ("eno1", "ibp12s0 ibp101s0", "", "ibp12s0"),
         ("eno1", "hsn0 hsn1", "", "hsn0"),
         ("ib1", "ib0", "", "ib1"),
         ("lo", "ib0", "", "lo"),
@@ -86,3 +86,22 @@ def test_gloo_takes_the_fast_interface_unless_nccl_must_avoid_it(
     for name, value in job.items():
         monkeypatch.setenv(name, value)
     assert interfaces.choose_interface() == os.environ["GLOO_SOCKET_IFNAME"] == expected
+
+
+def test_nccls_file_counts_where_its_variable_is_not_set(monkeypatch, tmp_path):
+    (tmp_path / "nccl.conf").write_text(
+        "# NCCL_SOCKET_IFNAME=ib0\nNCCL_DEBUG=WARN\nNCCL_SOCKET_IFNAME=^=ib0\n"
+    )
+    monkeypatch.setattr(interfaces, "SYSTEM_CONF", tmp_path / "nccl.conf")
+    monkeypatch.setattr(interfaces, "usable_interfaces", lambda: {"eno1": "", "ib0": "", "ib1": ""})
+    monkeypatch.setattr(interfaces, "interface_between_nodes", lambda master: "eno1")
+    monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
+    job = {
+        "GROUP_WORLD_SIZE": "2",
+        "MASTER_ADDR": "head",
+        "GLOO_SOCKET_IFNAME": "",
+        "NCCL_CONF_FILE": "missing",
+    }
+    for name, value in job.items():
+        monkeypatch.setenv(name, value)
+    assert interfaces.choose_interface() == "ib1"

@@ -375,6 +375,9 @@ class Chain:
                 numbers.append(client.submit(self._script, *self._dependency()))
         except UserError as refused:
             if is_needed and not numbers:
+                is_of_job = isinstance(refused, client.Refused) and not SUBMIT_LIMIT.search(str(refused))
+                if is_of_job and self._job.cores_remedy:
+                    raise client.Refused(f"{refused}; {self._job.cores_remedy}") from None
                 raise
             self._warn(f"only {len(numbers)} of {count} jobs: {refused}; submit again later")
         if not numbers:

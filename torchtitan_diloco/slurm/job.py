@@ -22,6 +22,8 @@ PREPARE = "-prepare"
 """Likewise for the job that prepares the island's data."""
 PREPARE_LATER = "-later" + PREPARE
 """Likewise for the job that prepares the optional sources, for which no job waits."""
+SURE_CPUS_PER_GPU = 4
+"""Even small nodes have this many. Slurm would refuse a job that asks for more than there are."""
 _WHOLE_NODES = re.compile(r"--exclusive(?!\S)")
 """With a value, as in ``--exclusive=user``, the job gets only the CPUs that it asks for."""
 
@@ -82,7 +84,8 @@ class Job:
         """The CPU cores of a node. If the profile does not know them, the job asks for as many as it needs."""
         if self.profile.gives("cpus_per_node"):
             return min(self.site.cpus_per_node, self.site.cpus_per_task or self.site.cpus_per_node)
-        return self.site.cpus_per_task or needed_cores(self.ranks, self.site.accelerator != "none")
+        needed = needed_cores(self.ranks, self.site.accelerator != "none")
+        return self.site.cpus_per_task or min(needed, SURE_CPUS_PER_GPU * self.ranks)
 
     @property
     def cpus_per_task(self) -> int | None:
@@ -93,7 +96,16 @@ class Job:
         if self.site.cpus_per_task is not None:
             return self.site.cpus_per_task or None
         # A whole node has all its cores, even if the profile is wrong about their number.
-        return None if self.site.exclusive or _WHOLE_NODES.search(options) else self.cores
+        if self.site.exclusive or _WHOLE_NODES.search(options):
+            return None
+        return self.cores if self.cores > 1 else None
+
+    @property
+    def cores_remedy(self) -> str:
+        """What to try if Slurm refuses the job; "" unless it asks for cores that the profile's author has not chosen."""
+        if not self.cpus_per_task or self.site.cpus_per_task:
+            return ""
+        return f"if a job cannot get {self.cpus_per_task} CPUs of a node, set cpus_per_task in the site's profile"
 
     @property
     def account(self) -> str:

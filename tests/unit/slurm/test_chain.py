@@ -358,8 +358,8 @@ def test_other_sbatch_options_replace_the_pending_jobs(slurm, limit):
     slurm.start(1)
     edit(*EXCLUSIVE)
     said = slurm.submit("--chain", "1")
-    assert "differed in --exclusive, slurm.directives" in said
-    assert "job 1 is running, and still differs in --exclusive" in said
+    assert "differed in --cpus-per-task, --exclusive, slurm.directives" in said
+    assert "job 1 is running, and still differs in --cpus-per-task, --exclusive" in said
     assert list(slurm.jobs) == [1, 4, 5]
     assert all("#SBATCH --exclusive\n" in slurm.jobs[number].script for number in (4, 5))
 
@@ -877,7 +877,7 @@ PUBLISHES += ("--semi_sync.method=none", "--transport.kind=gloo", "--slurm.time=
     "settings, needs, forbids, chosen",
     [
         ([], "--qos=project", "none", "--partition=acc --qos=project"),
-        ([], "--gpus", "none", "--partition=acc --qos=project --gpus-per-node=1"),
+        ([], "--gpus", "none", "--partition=acc --qos=project --cpus-per-task=4 --gpus-per-node=1"),
         (["--slurm.qos=huge"], "--qos", "huge", "--partition=acc --qos=project"),
         (["--slurm.publish_directives=-p cpu"], "-p cpu", "none", "-p cpu"),
         (["--slurm.publish_directives=-p cpu"], "--time=365", "none", "--time=365 -p cpu"),
@@ -889,7 +889,7 @@ def test_the_publish_job_gets_the_most_modest_options_that_can_start(slurm, sett
     Path("sites/bare.toml").write_text('partition = "acc"\nqos = "project"\n')
     slurm.verdict = lambda script: "Priority" if needs in script and forbids not in script else "QOSMinGRES"
     assert "warning" not in slurm.submit(*PUBLISHES, *settings)
-    given = ["-p cpu"] * ("cpu" in chosen)
+    given = ["-p cpu"] * ("-p cpu" in chosen)
     assert publish_options(FOLDER / "logs", given) == chosen.split() and TRIAL not in slurm.jobs
     slurm.trial = None
     slurm.submit(*PUBLISHES, *settings)

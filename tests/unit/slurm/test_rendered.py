@@ -82,6 +82,7 @@ def test_the_job_of_every_site_asks_for_cores(render: Render, site: str) -> None
         ("cpus_per_node = 48", "--nice=1", ["48"]),
         ("cpus_per_node = 48\ncpus_per_task = 96", "--nice=1", ["96"]),
         ("", "--nice=1", ["8"]),
+        ("cpus_per_node = 1", "--nice=1", []),
         ('accelerator = "none"', "--nice=1", ["4"]),
         ("cpus_per_node = 48\ncpus_per_task = 0", "--nice=1", []),
         ("cpus_per_node = 48\nexclusive = true", "--nice=1", []),

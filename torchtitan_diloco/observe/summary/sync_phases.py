@@ -29,7 +29,10 @@ _PARTS = {
         "raise transport.streams if the link is distant, check transport.max_rate, or use a smaller semi_sync.codec.wire",
     ),
     "merge": ("on the gateways' CPUs", f"{_CORES}, or choose a cheaper merge rule"),
-    "hash": ("in which the gateways take turns", "lower island.gateways"),
+    "hash": (
+        "in which the gateways take turns",
+        "install a working numba, without which it runs in Python; see the log",
+    ),
     "scatter": ("from the gateways to the ranks over Gloo", _GLOO),
     "upload": ("the copy from host memory to the model", _COPIES),
 }

@@ -86,7 +86,7 @@ class Site:
     gpus_per_node: int = 1
     """Visible GPUs per node, with one process each; an MI250X counts as two."""
     cpus_per_node: int = 1
-    """CPU cores that a job can use on one node; absent = a job asks for one per process, and four more with GPUs."""
+    """CPU cores that a job can use on one node; absent = a job asks for as many as it needs, up to four per GPU."""
     memory_gb: int | None = None
     """Host memory that a job can use on one node; absent = not known."""
     driver_cuda: str = ""

@@ -49,11 +49,7 @@ def _job(job: Job) -> Probe:
         try:
             seen = try_out("\n".join(["#!/bin/bash", *(f"#SBATCH {o}" for o in options), ""]))
         except Refused as refused:
-            remedy = "correct [slurm] in the run's file"
-            if (job.cpus_per_task or 1) > 1:
-                remedy += (
-                    f", or the profile's cpus_per_task if a job cannot get {job.cpus_per_task} CPUs of a node"
-                )
+            remedy = "; ".join(filter(None, ["correct [slurm] in the run's file", job.cores_remedy]))
             return [slurm.row("fail", str(refused), remedy)]
         return [slurm.row("ok", seen)]
 
