@@ -37,7 +37,7 @@ from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.storage.store import DiskPolicy
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.workflows.plan import resources, timing
+from torchtitan_diloco.workflows.plan import phases, resources, timing
 from torchtitan_diloco.workflows.plan.links import Link, traffic
 from torchtitan_diloco.workflows.plan.scenario import Scenario, build_scenario
 from torchtitan_diloco.workflows.plan.timing import saves
@@ -132,7 +132,7 @@ class RatedLink(Way):
         self._queues: dict[str, deque[object]] = defaultdict(deque)
         self._result_bytes = VALUES * traffic(self._scenario.config).received
         gateways = resources.gateway_count(self._planned.config, self._planned.job.nodes)
-        encode_s = timing.ENCODE_S * VALUES * simulation.scale / gateways
+        encode_s = phases.ENCODE_S * VALUES * simulation.scale / gateways
         round_trip_s = 2 * self._planned.link.delay_s
         self._latency_s = {"upload": encode_s + round_trip_s, "download": round_trip_s}
 

@@ -23,6 +23,11 @@ from torchtitan_diloco.workflows.check import findings
 from torchtitan_diloco.workflows.check.advice import Validator
 from torchtitan_diloco.workflows.plan import failures
 from torchtitan_diloco.workflows.plan.branches import as_branch
+from torchtitan_diloco.workflows.plan.calibration import (
+    check_calibration,
+    measure_islands,
+    with_measured_syncs,
+)
 from torchtitan_diloco.workflows.plan.display import show_goodput, show_plan
 from torchtitan_diloco.workflows.plan.estimate import estimate
 from torchtitan_diloco.workflows.plan.links import parse_link, parse_rate
@@ -34,9 +39,7 @@ from torchtitan_diloco.workflows.plan.scenario import (
     DEFAULT_SITE,
     Scenario,
     build_scenario,
-    check_calibration,
     has_stated_size,
-    measured_paces,
 )
 from torchtitan_diloco.workflows.plan.shares import epoch_warnings, planned_mixtures, source_uses
 from torchtitan_diloco.workflows.plan.storage import (
@@ -75,8 +78,8 @@ class PlanOptions:
     calibrate: Annotated[list[Path], tyro.conf.UseAppendAction, shown("FOLDER", "none")] = field(
         default_factory=list
     )
-    """Take the step times from this folder of a run with the same model, batch and hardware. Repeat the flag for several
-    sites.
+    """Take the times of the steps and of the syncs' phases from this folder of a run with the same model, batch and
+    hardware. Repeat the flag for several sites.
     """
     step_s: Annotated[list[float], tyro.conf.UseAppendAction, shown("SECONDS", "estimated from --mfu")] = (
         field(default_factory=list)
@@ -138,21 +141,23 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     config = as_branch(with_known_cooldown(resolved.config))
     if options.hub_wan is not None and not has_hub(config):
         raise UserError('--hub-wan: this run has no hub; leave it out, or set transport.kind = "hub"')
-    measured = {run: measured_paces(run) for run in options.calibrate}
+    runs = {run: measure_islands(run) for run in options.calibrate}
+    measured = {island: each for islands in runs.values() for island, each in islands.items()}
     scenario = build_scenario(
         config,
         [parse_link(text) for text in options.wan],
         near=options.file,
         site=options.site,
         step_s=options.step_s,
-        measured={island: pace for paces in measured.values() for island, pace in paces.items()},
+        measured={island: each.pace for island, each in measured.items()},
         mfu=options.mfu,
         hub_rate=math.inf if options.hub_wan is None else parse_rate(options.hub_wan, "--hub-wan"),
         merge_threads=options.merge_threads,
         save_rate=parse_rate(options.save_rate, "--save-rate"),
     )
     _check_sizes(scenario)
-    warnings = [text for run, paces in measured.items() for text in check_calibration(run, paces, scenario)]
+    warnings = [text for run, islands in runs.items() for text in check_calibration(run, islands, scenario)]
+    scenario = with_measured_syncs(scenario, measured)
     warnings += [
         f"--wan {text} gives no delay, so 0 ms is assumed; add the one-way delay, as in {text},25ms"
         for text in dict.fromkeys(options.wan)

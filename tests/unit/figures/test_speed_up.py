@@ -130,9 +130,9 @@ def test_the_link_and_the_speeds_are_those_that_plan_predicts_for_the_recipe():
     step_s = min(island.pace.step_s for island in scenario.islands)
     model_s = 4 * scenario.parameters / (parse_link(link.wan).rate * TCP_EFFICIENCY)
     assert link.model_steps == pytest.approx(model_s / step_s, rel=0.03)
-    # The stored runs have a whole step, which may be a little slower than the prediction.
+    # The stored runs have a whole step, which is the prediction after rounding.
     predicted_steps = sum(predict(scenario).exchange_s.values()) / step_s
-    assert predicted_steps <= link.exchange_steps <= 1.05 * predicted_steps
+    assert link.exchange_steps == pytest.approx(predicted_steps, rel=0.05)
     shared = predict(replace(scenario, hub_rate=parse_link(link.wan).rate)).exchange_s["hub bandwidth"]
     assert len(scenario.islands) * link.hub_steps == pytest.approx(shared / step_s, rel=0.03)
     slowdowns = sorted(island.pace.step_s / step_s for island in scenario.islands)

@@ -282,6 +282,8 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
     if sync.traits.gossip and isinstance(sync.gossip.mix2_subset, list):
         yield f"semi_sync.gossip.mix2_subset is modelled as {sync.gossip.mix2_fraction:.0%} of the parameters"
     if any(transport_traits(kind_at(i.config, i.job.profile)).hub_files for i in scenario.islands):
-        yield "a spool is modelled as a link; include the mirror's period in the delay of --wan"
+        has_period = scenario.config.hub.mirrors and not sync.traits.hub_clock
+        missing = "the mirror's time beyond its every_s" if has_period else "the mirror's period"
+        yield f"a spool is modelled as a link; include {missing} in the delay of --wan"
         if sync.traits.hub_clock:
             yield "the hub does not wait for a spool's delay, so islands without a spool may sync more often than predicted"

@@ -4,35 +4,29 @@ An island's step time is given, measured in a real run, or estimated from its GP
 """
 
 import math
-import statistics
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.reader import for_island
-from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.observe.goodput import Pace
-from torchtitan_diloco.observe.reading import Event, EventTail
 from torchtitan_diloco.outer.slots import IDLE_STRIDES, LATE_STEPS, stride
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.sites.profiles import load_site
 from torchtitan_diloco.slurm.sites.requirements import mirror_of
-from torchtitan_diloco.store.folder import ANY_ISLAND, IslandPaths, RunPaths, island_of
 from torchtitan_diloco.util.versions import TITAN_03
 from torchtitan_diloco.workflows.plan.links import Link
 from torchtitan_diloco.workflows.plan.model_size import known_shape, parameters_and_flops, tensor_shapes
+from torchtitan_diloco.workflows.plan.phases import SyncWork
 from torchtitan_diloco.workflows.plan.resources import DTYPE_BYTES
 
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
 NEWTON_SCHULZ_STEPS = 5
-COPY_RATE = 20e9
-"""Assumed bytes per second between a rank's GPU and pinned host memory, as with PCIe 4."""
 LEAST_STEP_S = 0.005
 """An estimated step below this is unlikely, since small models cannot fill a GPU."""
 _ESTIMATES = ("assumed", "FSDP")
@@ -44,15 +38,14 @@ FABRIC = "network inside an island"
 """The name of the bottleneck that FSDP's traffic causes."""
 LESS_TRAFFIC = 'raise training.local_batch_size or set parallelism.fsdp_reshard_after_forward = "never", if GPU memory allows'
 
-_BATCH_KEYS = ("training.seq_len", "training.local_batch_size", "training.global_batch_size")
-_RECALIBRATE = "calibrate with a run of the same model, batch and island size, or give --step-s"
-
 
 @dataclass(frozen=True, slots=True)
 class Island:
     """``pace`` excludes all communication between islands, and ``source`` says where it comes from.
 
     ``fabric_s`` is the time of a step's FSDP traffic at the line rate of the nodes; 0 if that rate is not known.
+    ``phase_scales`` and ``wire_rate`` come from the syncs of a measured run; see ``calibration``. The rate is in
+    bytes per second for each gateway that has connections.
     """
 
     job: Job
@@ -61,6 +54,8 @@ class Island:
     source: str
     fabric_s: float = 0.0
     fastest_s: float = math.inf  # the shortest step time among the run's islands
+    phase_scales: dict[str, float] = field(default_factory=dict)
+    wire_rate: float = math.inf
 
     @property
     def is_fabric_bound(self) -> bool:
@@ -118,6 +113,9 @@ class Scenario:
         """Each island's ``compute_s``."""
         return [island.compute_s for island in self.islands]
 
+    def work_of(self, island: Island) -> SyncWork:
+        return SyncWork.of(island.job, self.parameters, island.phase_scales)
+
     def changed(self, settings: Mapping[str, Any]) -> "Scenario":
         """Return a copy in which the run and all islands have these dotted settings, and the defaults that follow."""
         config, islands = self.config, self.islands
@@ -157,8 +155,7 @@ def build_scenario(
     parameters = parameters_and_flops(config)[0]
     islands = []
     for i, (job, link) in enumerate(zip(jobs, per_island(links, count, "--wan"), strict=True)):
-        twins = (j for j in (i, *range(count)) if _hardware(jobs[j]) == _hardware(job))
-        twin = next((j for j in twins if j in (measured or ())), None)
+        twin = measured_twin(jobs, i, measured or ())
         fabric_s = _fabric_s(job, parameters)
         if given:
             pace, source = Pace(given[i], tokens_per_step(job)), "--step-s"
@@ -283,6 +280,12 @@ def sequences_per_pass(job: Job) -> int:
     return training.local_batch_size * max(1, job.nodes * job.ranks // per_batch)
 
 
+def measured_twin(jobs: Sequence[Job], island: int, measured: Container[int]) -> int | None:
+    """Return the island itself if it was measured, or else such an island with the same site and size."""
+    twins = (j for j in (island, *range(len(jobs))) if _hardware(jobs[j]) == _hardware(jobs[island]))
+    return next((j for j in twins if j in measured), None)
+
+
 def _hardware(job: Job) -> tuple[str, int, int, int]:
     return job.profile.name, job.nodes, job.ranks, tokens_per_step(job)
 
@@ -299,84 +302,3 @@ def per_island[T](values: Sequence[T], count: int, option: str) -> Sequence[T]:
 def _with(table: Any, key: str, value: Any) -> Any:
     name, _, rest = key.partition(".")
     return replace(table, **{name: _with(getattr(table, name), rest, value) if rest else value})
-
-
-def measured_paces(run: Path) -> dict[int, Pace]:
-    """Return the pace of each island that has trained in a run's or an island's folder. Raises UserError if none has."""
-    paces = {}
-    for folder in (run.resolve(), *RunPaths(run).island_folders().values()):
-        number = island_of(folder)
-        try:
-            pace = _pace(EventTail(IslandPaths(folder).events).read())
-        except OSError as error:
-            if folder.is_dir():
-                raise UserError(f"--calibrate: cannot read {error.filename}: {error.strerror}") from None
-            continue
-        if pace and number is not None:
-            paces[number] = pace
-    if not paces:
-        raise UserError(
-            f"--calibrate: {run} has no {ANY_ISLAND.events} with two logged steps; give the folder of a run that has "
-            "trained, such as outputs/quickstart"
-        )
-    return paces
-
-
-def check_calibration(run: Path, paces: dict[int, Pace], scenario: Scenario) -> list[str]:
-    """Raise UserError if ``run`` trained another model or batch. Return warnings about what is uncertain."""
-    warnings = []
-    config = _stored_config(run)
-    if config is None:
-        warnings.append(
-            f"{run} has no usable {RunPaths.config}, so it is assumed to have trained the same model"
-        )
-    elif (parameters := parameters_and_flops(config)[0]) != scenario.parameters:
-        raise UserError(
-            f"--calibrate: {run} trained a model of {parameters:,} parameters, not {scenario.parameters:,}; {_RECALIBRATE}"
-        )
-    for number, island in enumerate(scenario.islands):
-        if number not in paces:
-            continue
-        whose = f"island {number} of {run}"
-        if config is not None and number < config.semi_sync.num_islands:
-            own = for_island(config, number)
-            for key in _BATCH_KEYS:
-                if (used := get(own, key)) != (wanted := get(island.config, key)):
-                    raise UserError(f"--calibrate: {whose} had {key} = {used}, not {wanted}; {_RECALIBRATE}")
-        if (tokens := paces[number].tokens) != (planned := tokens_per_step(island.job)):
-            difference = f"{whose} trained {tokens:,} tokens per step, not {planned:,}"
-            if has_stated_size(island.job):
-                raise UserError(f"--calibrate: {difference}; {_RECALIBRATE}")
-            warnings.append(
-                f"{difference}; the plan uses the measured batch, so set the island's ranks to match"
-            )
-    return warnings
-
-
-def _stored_config(run: Path) -> RunConfig | None:
-    folder = run.resolve().parent if IslandPaths(run).events.exists() else run
-    try:
-        return load_config(RunPaths(folder).config).with_model().config
-    except UserError:
-        return None
-
-
-def _pace(events: Iterable[Event]) -> Pace | None:
-    """Return the median step time without stalls, at the latest batch size. Each job's first step is skipped."""
-    times: dict[int, list[float]] = {}
-    previous, stalled, tokens = None, 0.0, 0
-    for event in events:
-        if event["event"] == "start":
-            previous = None
-        elif event["event"] == "round":
-            stalled += event.get("stall_s") or 0
-        elif event["event"] == "inner":
-            if previous is not None and event["step"] > previous:
-                # `seconds` is the mean since the previous event, including stalls.
-                steps = event.get("steps") or event["step"] - previous
-                seconds = (event.get("seconds") or 0) - stalled / steps
-                if seconds > 0 and (event.get("tokens") or 0) > 0:
-                    tokens = event["tokens"]
-                    times.setdefault(tokens, []).append(seconds)
-            previous, stalled = event["step"], 0.0
-    return Pace(statistics.median(times[tokens]), tokens) if times else None

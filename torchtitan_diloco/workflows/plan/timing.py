@@ -7,8 +7,7 @@ GPU has buffers for that.
 The delay is the longer of the exchange and the overlap's steps. With "decoupled", it is the exchange plus one step of the
 slowest island.
 
-The gateway's rates below are rough values for one AMD EPYC machine on loopback. ``benchmarks.plan_accuracy`` compares the
-whole prediction with measured runs.
+``phases`` has the times within an island. ``benchmarks.plan_accuracy`` compares the whole prediction with measured runs.
 """
 
 import math
@@ -17,19 +16,18 @@ from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.state_size import (
     DEVICE_BUFFERS,
-    FLOAT32,
     checkpoint_size,
     inner_state,
     outer_state,
 )
 from torchtitan_diloco.config.traits import transport_traits
-from torchtitan_diloco.config.validation.outer_step import SPARSE
 from torchtitan_diloco.outer.slots import CATCH_UP_RATIO, longest_gap
-from torchtitan_diloco.slurm.sites.requirements import kind_at
+from torchtitan_diloco.slurm.sites.requirements import kind_at, mirror_of
 from torchtitan_diloco.workflows.plan import resources
 from torchtitan_diloco.workflows.plan.links import codec_bytes, traffic
 from torchtitan_diloco.workflows.plan.merging import hub_load, merge_cost, tile_threads, transfer_rate
-from torchtitan_diloco.workflows.plan.scenario import COPY_RATE, FABRIC, Island, Scenario
+from torchtitan_diloco.workflows.plan.phases import COPY_RATE, HOST_COPIES, RETURNING, SENDING
+from torchtitan_diloco.workflows.plan.scenario import FABRIC, Island, Scenario
 
 TCP_EFFICIENCY = 1448 / 1514
 """Payload share of an Ethernet frame."""
@@ -42,21 +40,15 @@ ROUND_TRIPS = 2
 JOIN_DOWNLOADS = 4
 """The hub client's `PASSES` before an island is admitted, and one more afterwards."""
 HOST_RATE = 800e6
-"""Bytes per second that one gateway sends and receives."""
-ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.4e-9, 1.0e-9
-"""Seconds per parameter on one core of a gateway."""
-GATEWAY_SPEED_UP = 4
-"""What a gateway gains at most from its threads, which share the memory bus and the interpreter."""
-HASH_S = 0.6e-9
-"""Seconds per parameter for XXH3 on a Xeon. The gateways hash one after another, so more of them do not help."""
-SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
-"""`ENCODE_S` and `DECODE_S` for top-k codecs with error feedback, at a density of a few percent."""
+"""Rough bytes per second that one process sends and receives with the methods "sync" and "gossip"."""
 GOOD_UTILIZATION = 0.95
 
 MERGE_RULE = "merge rule"
 HUB_CPU = "hub CPU"
 HUB_BANDWIDTH = "hub bandwidth"
 HUB_THROUGHPUT = "hub throughput"
+MEASURED_WIRE = "measured wire"
+MIRROR = "spool's mirror"
 FOLLOWING = "downloading and applying results"
 SAVING = "checkpoints"
 WINDOW = "transport.streams"
@@ -168,8 +160,7 @@ def _without_saves(scenario: Scenario) -> Timing:
         sync_period = max(interval, hub_s, _pipelined_s(causes, slots), following_s)
     else:
         stalls = (_stall_s(scenario, island, exchange_s, slots) for island in islands)
-        is_pipelined = HUB_CPU in causes and _overlaps_slots(scenario)
-        exchanges_s = _pipelined_s(causes, slots) if is_pipelined else slots * exchange_s
+        exchanges_s = _pipelined_s(causes, slots) if _overlaps_slots(scenario) else slots * exchange_s
         interval = sync_period = max(exchanges_s, hub_s, *map(sum, zip(busy, stalls, strict=True)))
         periods = [interval] * len(islands)
     shares = [island.compute_s / period for island, period in zip(islands, periods, strict=True)]
@@ -193,7 +184,7 @@ def _without_saves(scenario: Scenario) -> Timing:
 
 
 def _overlaps_slots(scenario: Scenario) -> bool:
-    """Return whether an upload to a hub can run beside the merge and the download of the slot before.
+    """Return whether a slot's first stages can run beside the later ones of the slot before.
 
     That has been measured only for islands whose step is no longer than the overlap.
     """
@@ -203,7 +194,11 @@ def _overlaps_slots(scenario: Scenario) -> bool:
 
 def _pipelined_s(causes: dict[str, float], slots: int) -> float:
     """Return the time of a sync interval's exchanges. They are pipelined, so the slowest stage sets the pace."""
-    return max(sum(causes.values()), slots * max(causes.values(), default=0))
+    stages = [sum(causes.get(phase, 0.0) for phase in phases) for phases in (SENDING, RETURNING)]
+    # A pass of a mirror carries any number of slots.
+    between = [seconds for cause, seconds in causes.items() if cause not in (*SENDING, *RETURNING, MIRROR)]
+    stages += between if HUB_CPU in causes else [sum(between)]
+    return max(sum(causes.values()), slots * max(stages))
 
 
 def _bounded(scenario: Scenario, timing: Timing) -> Timing:
@@ -246,14 +241,13 @@ def _longest_stretch(scenario: Scenario, island: Island) -> float:
 
 def apply_s(scenario: Scenario, island: Island) -> float:
     """Return the time to decode a result of every fragment, take the outer steps, and hash the deltas and anchors."""
-    decode_s = SPARSE_DECODE_S if scenario.config.semi_sync.codec.wire in SPARSE else DECODE_S
-    return scenario.parameters * ((decode_s + OUTER_STEP_S) / _gateway_threads(island) + 2 * HASH_S)
+    phase_s = scenario.work_of(island).phase_s()
+    return scenario.config.semi_sync.fragment_count * (phase_s["merge"] + phase_s["hash"])
 
 
 def scatter_s(scenario: Scenario, island: Island) -> float:
     """Return the time in which the gateways send all anchors to the island's other ranks."""
-    others = 1 - 1 / (island.job.nodes * island.job.ranks)
-    return others * FLOAT32 * scenario.parameters / (_gateways(island) * HOST_RATE)
+    return scenario.config.semi_sync.fragment_count * scenario.work_of(island).phase_s()["scatter"]
 
 
 def following_period_s(scenario: Scenario, island: Island) -> float:
@@ -328,14 +322,20 @@ def rate_limits(scenario: Scenario, island: Island, sharing: int) -> dict[str, f
     """Return the limits on an island's bytes per second while ``sharing`` islands use the hub."""
     sync, transport = scenario.config.semi_sync, island.config.transport
     traits, hub = sync.traits, resources.has_hub(scenario.config)
-    processes = island.job.nodes * island.job.ranks if traits.per_step else _gateways(island) if hub else 1
+    work = scenario.work_of(island)
+    processes = work.ranks if traits.per_step else work.connecting_gateways
     peers = 1 if hub or traits.gossip or traits.per_step else max(1, sharing - 1)
     connections = processes * peers * (transport.streams or (8 if hub or traits.gossip else 1))
     limits = {
         "link bandwidth": island.link.rate * TCP_EFFICIENCY,
         WINDOW: connections * TCP_WINDOW / (2 * island.link.delay_s) if island.link.delay_s else math.inf,
-        "gateway throughput": processes * HOST_RATE,
+        "gateway throughput": work.wire_rate() if traits.shared_anchor else processes * HOST_RATE,
     }
+    if (
+        island.wire_rate < math.inf
+    ):  # it takes the place of the estimate, but may include the limits of a link
+        del limits["gateway throughput"]
+        limits[MEASURED_WIRE] = processes * island.wire_rate
     if traits.gossip and island.link.delay_s:  # a stream waits for the response to each message
         message = GOSSIP_MESSAGE_VALUES * codec_bytes(sync.codec)
         limits[WINDOW] = (
@@ -370,22 +370,22 @@ def _exchange(scenario: Scenario, slots: int) -> dict[str, float]:
         return causes
     if rule_s := merge_cost(scenario).wall_s:
         causes[MERGE_RULE] = rule_s / slots
-    per_gateway = values / min(map(_gateway_threads, islands))
-    encode_s, decode_s = (
-        (SPARSE_ENCODE_S, SPARSE_DECODE_S) if sync.codec.wire in SPARSE else (ENCODE_S, DECODE_S)
-    )
-    causes["gateway CPU"] = per_gateway * (encode_s + decode_s + OUTER_STEP_S)
     if resources.has_hub(scenario.config) and not sync.traits.gossip:
         causes[f"{down_limit} (download)"] = values * moved.received / down_rate
         causes[HUB_CPU] = hub_load(scenario, 0).merge_s / slots / tile_threads(scenario)
-    if HUB_CPU not in causes or sync.codec.result == "exact":  # the island decodes the others' payloads
-        causes["gateway CPU"] += per_gateway * decode_s * (len(islands) - 1)
-    return causes
+        mirrors = [mirror_of(scenario.config, island.config.island.id) for island in islands]
+        if any(mirrors) and not sync.traits.hub_clock:  # with the hub's clock, nobody waits for a spool
+            causes[MIRROR] = max(mirror.every_s for mirror in mirrors if mirror)
+    # Every island waits for the slowest one's payload, and for its confirmation.
+    by_island = [scenario.work_of(island).phase_s() for island in islands]
+    slowest = {phase: max(each[phase] for each in by_island) for phase in by_island[0]}
+    return causes | {phase: seconds for phase, seconds in slowest.items() if seconds}
 
 
 def _stall_s(scenario: Scenario, island: Island, exchange_s: float, slots: int) -> float:
     """Return how long an island waits for exchanges in one sync interval."""
     sync, moved = scenario.config.semi_sync, traffic(scenario.config)
+    exchange_s -= _copy_s(scenario, island) / slots  # training has already waited for that part
     if moved.background:
         return exchange_s - min(exchange_s * moved.background / moved.sent, island.compute_s)
     # One wait also advances the other slots in flight.
@@ -396,24 +396,12 @@ def _stall_s(scenario: Scenario, island: Island, exchange_s: float, slots: int) 
 def _copy_s(scenario: Scenario, island: Island) -> float:
     """Return the time per sync interval in which a rank waits for the copies of its shard to the host and back."""
     shard = resources.shard_size(island.config, scenario.parameters, island.job.nodes * island.job.ranks)
-    has_buffers = _has_gpus(island) and resources.gpu_buffers(island.config, shard) == DEVICE_BUFFERS
+    work = scenario.work_of(island)
+    has_buffers = work.has_gpus and resources.gpu_buffers(island.config, shard) == DEVICE_BUFFERS
     if has_buffers or not scenario.config.semi_sync.traits.has_slots:
         return 0
-    return 2 * FLOAT32 * shard / COPY_RATE
-
-
-def _has_gpus(island: Island) -> bool:
-    return island.job.site.accelerator != "none"
-
-
-def _gateway_threads(island: Island) -> int:
-    """Return the threads of all gateways together. A gateway with a GPU takes the cores that the node's ranks leave."""
-    spare = island.job.site.cpus_per_node - island.job.ranks if _has_gpus(island) else 1
-    return _gateways(island) * max(1, min(spare, GATEWAY_SPEED_UP))
-
-
-def _gateways(island: Island) -> int:
-    return resources.gateway_count(island.config, island.job.nodes)
+    phase_s = work.phase_s()
+    return scenario.config.semi_sync.fragment_count * sum(phase_s[phase] for phase in HOST_COPIES)
 
 
 def _mean(scenario: Scenario, values: list[float]) -> float:

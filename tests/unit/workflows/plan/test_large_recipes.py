@@ -60,7 +60,7 @@ def test_the_14b_batch_and_schedule_fit_the_run(recipe):
         assert island.job.node_counts[-1] == island.config.slurm.min_nodes
 
 
-@pytest.mark.parametrize("hub_gbit, minutes", [(10, [15, 11, 15]), (2, [32, 11, 32])])
+@pytest.mark.parametrize("hub_gbit, minutes", [(10, [13, 11, 13]), (2, [28, 11, 28])])
 def test_a_rejoin_shares_the_hubs_link_with_the_results(hub_gbit, minutes):
     config = load_config(RECIPES[2]).config
     plan = estimate(documented_scenario(config, hub_rate=hub_gbit * 1e9 / 8))

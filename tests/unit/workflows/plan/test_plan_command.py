@@ -168,7 +168,8 @@ def test_calibration_needs_the_same_model_and_batch(plan, tmp_path):
         plan(options, file=LARGE)
     assert "no usable config.toml" in plan(options)["warnings"][0]
     (tmp_path / "config.toml").write_text(Path(SMALL).read_text())
-    assert plan(options, "--slurm.ranks=1")["warnings"] == []
+    (warning,) = plan(options, "--slurm.ranks=1")["warnings"]
+    assert "phases are estimates" in warning
     for flag, message in (("--model.n_layers=1", "parameters"), ("--training.seq_len=64", "seq_len")):
         with pytest.raises(UserError, match=f"^--calibrate.*{message}"):
             plan(options, flag)
