@@ -9,7 +9,7 @@ Lighthouse, it has a peer of one rank. A hub's result is the same size for any n
 Two cores cannot run the ranks at the same time, so the phases in the ``round`` events count the CPU time of their process
 here, with one thread of torch each. The path adds up each phase's slowest gateway, and all gateways for the hash. Waits for
 a link and the hub's work are not in it. Neither is ``other``, the most that a gateway computes outside of the phases: calls,
-control messages, and the polls and heartbeats that grow with the wall time. "All ranks" is the island's whole CPU time.
+control messages, and the heartbeats, which grow with the wall time. "All ranks" is the island's whole CPU time.
 
 Rank 0 alone has the relay, and whatever its wire takes beyond the other gateways'. That counts per byte sent or received.
 Other processes can only raise a time, so each is the least over the measured slots. All arms must end with one digest.

@@ -6,6 +6,7 @@ The ranks hold a Llama-like model, sharded as by FSDP. In place of an inner step
 import gc
 import os
 import tempfile
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -158,6 +159,10 @@ def _train(arm: Arm, place: _Place, island: int, rank: int) -> dict[str, Any]:
     if place.namespaces:
         enter_namespace(place.namespaces[island])
     os.environ.update(RANK=str(rank), WORLD_SIZE=str(arm.ranks[island]), MASTER_PORT=str(place.ports[island]))
+    if arm.cpu_time:
+        # Gloo's thread spins while a sender is preempted, which only happens with fewer cores than ranks. Under this
+        # policy, a thread that wakes up preempts none.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     dist.init_process_group("gloo")
     model = _sharded_model(arm.shape)
     shards = [local_part(parameter) for parameter in model.parameters()]
@@ -232,12 +237,27 @@ def _ours(arm: Arm, place: _Place, island: int, model: nn.Module, times: RankTim
     step = method.join(0)
     if arm.cpu_time:
         phases.clock = time.process_time
+    has_result = threading.Event()
+    distribute = setup.parameters.distribute
+
+    def distribute_and_tell(*arguments: Any) -> Any:
+        shards = distribute(*arguments)
+        has_result.set()
+        return shards
+
+    mock.patch.object(setup.parameters, "distribute", distribute_and_tell).start()
 
     def sync() -> None:
         nonlocal step
         slot = method.next_slot
-        while method.next_slot == slot or method.loop.flights:
+        has_result.clear()
+        while method.next_slot == slot:
             step = method.after_inner_step(step + 1, 1000)
+        if method.loop.flights:
+            # An island would train meanwhile. The ranks' polls for a late result would count for every phase.
+            has_result.wait(PATIENT_S)
+            step = method.after_inner_step(step + 1, 1000)
+        assert not method.loop.flights
 
     return sync
 
