@@ -212,8 +212,11 @@ class RankPool:
                 tensor if rank == self.rank or isinstance(tensor, ShardedTensor) else None
                 for tensor in (target, source)
             ]
-            calls[rank] = (RankPool._move_part, self.itself, tag, *parts, tuple(own), phase)
-        self.run(calls)
+            own_phase = None if rank == self.rank else phase
+            calls[rank] = (RankPool._move_part, self.itself, tag, *parts, tuple(own), own_phase)
+        # Rank 0 counts its time in the caller's thread, so that a phase around this call leaves it out.
+        with phases.timed(phase) if phase else nullcontext():
+            self.run(calls)
 
     def run_everywhere(self, *call: Any) -> list[Any]:
         return self.run(dict.fromkeys(range(self.size), call))

@@ -61,6 +61,7 @@ class Chunks:
         self._closed = False
         self.size = CHUNK
         self._size_if_slow = CHUNK
+        self._has_begun = False
         self._grow_after = GROW_AFTER
         self._streak = 0  # bytes transferred since the last failure or increase
         self._probing = False  # the last increase has not lasted for a whole series yet
@@ -143,6 +144,8 @@ class Chunks:
     ) -> None:
         """Transfer ``spans`` of this gateway's part, as one of ``gateways``. ``delay`` returns the wait before a chunk."""
         self._size_if_slow = max(SMALLEST_CHUNK, CHUNK // gateways)
+        if delay and not self._has_begun:  # a stream cannot be stopped while it waits for its turn
+            self.size = min(self.size, self._size_if_slow)
 
         def act(start: int, stop: int) -> None:
             if delay:
@@ -191,7 +194,10 @@ class Chunks:
                 if errors or not left or self._closed:
                     return
                 start, end = left.popleft()
-                stop = min(start + self.size, end)
+                # The first chunk shows early whether the link is slow, and its stream then keeps reporting progress.
+                size = self.size if self._has_begun else min(self.size, self._size_if_slow)
+                self._has_begun = True
+                stop = min(start + size, end)
                 if stop < end:
                     left.appendleft((stop, end))
             began = time.monotonic()

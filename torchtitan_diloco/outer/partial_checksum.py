@@ -5,6 +5,7 @@ is sequential. The xxhash library does not offer the two steps separately, so th
 specification (doc/xxhash_spec.md), and the tests compare the results.
 """
 
+import logging
 import struct
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -14,6 +15,8 @@ import torch
 import xxhash
 
 from torchtitan_diloco.outer.kernels import buffer_pool, jit
+
+logger = logging.getLogger(__name__)
 
 LANES = 8
 STRIPE = 8 * LANES  # bytes
@@ -42,11 +45,15 @@ LOW_HALF_KEYS = struct.unpack_from("<8Q", SECRET, 11)
 HIGH_HALF_KEYS = struct.unpack_from("<8Q", SECRET, len(SECRET) - STRIPE - 11)
 
 
-def want_checksums(sizes: Iterable[int]) -> None:
-    """Start to compile the kernels if any of these fragment sizes needs them."""
-    if max(sizes, default=0) >= COMPILED_FROM:
-        jit.want("hash_blocks")
-        jit.want("chain_blocks")
+def compile_checksums(sizes: Iterable[int]) -> None:
+    """Compile the kernels if any of these fragment sizes needs them, and warn if that fails."""
+    if max(sizes, default=0) < COMPILED_FROM:
+        return
+    if not all(jit.want(name).result() for name in ("hash_blocks", "chain_blocks")):
+        logger.warning(
+            "numba cannot be used, so several gateways need some seconds per gigabyte for each digest; "
+            "install a numba that works with this NumPy, or set island.gateways = 1"
+        )
 
 
 class Summary(NamedTuple):

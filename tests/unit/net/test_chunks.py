@@ -50,7 +50,9 @@ def test_a_fixed_body_limit_is_probed_rarely(chunks: Chunks) -> None:
     assert refused == [16, 48, 112, 240, 496]
 
 
-@pytest.mark.parametrize(("gateways", "expected"), [(1, 4 * MIB), (2, 2 * MIB), (16, MIB)])
+@pytest.mark.parametrize(
+    ("gateways", "expected"), [(1, [4, 4, 4]), (2, [2] * 6), (16, [0.25, 4, *[1] * 7, 0.75])]
+)
 def test_on_a_slow_link_a_chunk_shrinks_at_most_to_a_gateways_share(gateways, expected, monkeypatch) -> None:
     sizes: list[int] = []
     monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: sum(sizes) / (512 * KIB)))
@@ -58,4 +60,4 @@ def test_on_a_slow_link_a_chunk_shrinks_at_most_to_a_gateways_share(gateways, ex
     request = lambda start, memory: sizes.append(len(memory))
     with closing(Chunks(1, "test")) as chunks:
         chunks._transfer_part(part, [Span(0, len(part), 0, 0)], request, gateways, lambda start, stop: None)
-    assert sizes == [4 * MIB] + [expected] * (8 * MIB // expected)
+    assert sizes == [size * MIB for size in expected]

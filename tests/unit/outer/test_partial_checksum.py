@@ -9,7 +9,13 @@ import pytest
 import xxhash
 
 from torchtitan_diloco.outer.kernels import jit, numba_hash
-from torchtitan_diloco.outer.partial_checksum import BLOCK, HashState, PartialChecksum
+from torchtitan_diloco.outer.partial_checksum import (
+    BLOCK,
+    COMPILED_FROM,
+    HashState,
+    PartialChecksum,
+    compile_checksums,
+)
 
 EDGES = (0, 240, BLOCK, BLOCK + 64, 2 * BLOCK, 2 * BLOCK + 64, 9 * BLOCK)
 SIZES = [size for edge in EDGES for size in (edge - 1, edge, edge + 1) if size >= 0]
@@ -50,3 +56,12 @@ def test_any_division_into_parts_and_tiles_gives_the_librarys_checksum(dtype):
         values = np.frombuffer(bytearray(data), dtype)
         for parts, tiles in ((1, 1), (2, 3), (7, 2)):
             assert in_parts(values, rng, parts, tiles) == xxhash.xxh3_128_digest(data), (size, parts, tiles)
+
+
+def test_a_large_fragment_without_numba_gets_a_warning(monkeypatch, caplog):
+    monkeypatch.setattr(jit, "_wanted", {})
+    monkeypatch.setattr(jit, "_make", lambda name: None)
+    compile_checksums([COMPILED_FROM - 1])
+    assert not caplog.text
+    compile_checksums([COMPILED_FROM])
+    assert "island.gateways = 1" in caplog.text

@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels.tiles import Flat, Values, whole
 from torchtitan_diloco.outer.merge.merger import DELTA, Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, weights_of
-from torchtitan_diloco.outer.partial_checksum import want_checksums
+from torchtitan_diloco.outer.partial_checksum import compile_checksums
 from torchtitan_diloco.outer.quorum import Weight
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, copy_bytes, map_parts
 from torchtitan_diloco.semi_sync.base import Setup
@@ -50,7 +50,7 @@ class ShardedCompressor(Compressor):
             for fragment, parts in zip(fragments, storage.parts, strict=True)
             if any(part.rank == setup.group.rank for part in parts)
         ]
-        want_checksums(held)
+        compile_checksums(held)
         compile_kernels(held)
 
     def encode(self, fragment: int, slot: int, delta: Values, **moments: torch.Tensor) -> torch.Tensor:
