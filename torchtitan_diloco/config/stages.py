@@ -3,7 +3,7 @@
 import difflib
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import BY_TOKENS, DataSource, StageTable
@@ -175,14 +175,8 @@ def _broken_shares(sources: Sequence[DataSource]) -> Iterator[Broken]:
     if not keys:
         return
     weights = {name: source.weight for name, source in zip(stage_names(sources), sources, strict=True)}
-    others = [name for name, weight in weighed(weights).items() if not is_share(weight)]
     for message in wrong_shares(weights):
         yield keys, message
-    if others and abs(total_share(weights.values()) - 1) <= ROUNDING:
-        yield (
-            keys,
-            f"the shares add up to 100%, which leaves nothing for {_listed(others)}; lower them, or set weight = 0 there",
-        )
 
 
 def _broken_caps(config: RunConfig) -> Iterator[Broken]:
@@ -234,21 +228,28 @@ def _wrong_weights(table: StageTable, names: Sequence[str], weights: Mapping[str
     elif given and not any(weights.values()):
         yield "leaves no source with a weight; give at least one a weight above 0"
     elif given:
-        yield from wrong_shares(weights)
+        yield from wrong_shares(weights, kept=weights.keys() - given.keys())
 
 
-def wrong_shares(weights: Mapping[str, Weight]) -> Iterator[str]:
-    """Yield a message if the shares among the weights exceed 100%, or leave a rest that no source takes."""
+def wrong_shares(weights: Mapping[str, Weight], kept: Collection[str] = ()) -> Iterator[str]:
+    """Yield a message if the shares exceed 100%, leave a rest that no source takes, or leave nothing for a number.
+
+    Args:
+        kept: The sources that a stage does not list. Its shares may leave them nothing.
+    """
     total = total_share(weights.values())
     shares = {name: weight for name, weight in weighed(weights).items() if is_share(weight)}
+    others = [name for name in weighed(weights) if name not in shares]
     listed = ", ".join(f"{name} {share}" for name, share in shares.items())
     if total > 1 + ROUNDING:
         yield f"the shares add up to {100 * total:g}% ({listed}); lower them to at most 100%"
-    elif shares and total < 1 - ROUNDING and len(shares) == len(weighed(weights)):
+    elif shares and total < 1 - ROUNDING and not others:
         yield (
             f"the shares add up to {100 * total:g}% ({listed}), and no other source takes the rest; raise them to 100%, "
             "or give one source a number"
         )
+    elif total >= 1 - ROUNDING and (idle := [name for name in others if name not in kept]):
+        yield f"the shares add up to 100% ({listed}), which leaves nothing for {_listed(idle)}; lower them, or write 0 there"
 
 
 def _listed(names: Sequence[str]) -> str:

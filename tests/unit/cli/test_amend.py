@@ -263,3 +263,5 @@ def test_weights_may_be_shares(run: Path) -> None:
     assert list(asked(run / "island-0").values()) == [{"data.sources.weight": pytest.approx([1, 4])}]
     with pytest.raises(UserError, match="add up to 120%"):
         main([str(run), "--weights", "60%,60%"])
+    with pytest.raises(UserError, match='leaves nothing for "source 2"'):
+        main([str(run), "--weights", "100%,1"])

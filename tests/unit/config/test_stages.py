@@ -62,6 +62,7 @@ def test_the_written_plan_a_cooldown_begins_with_the_stage_that_its_run_has_reac
         ("code = 1,", 'code = "tokens",', "must be a number, or a share"),
         ("code = 1, web = 3", 'code = "60%", web = "50%"', "add up to 110% (web 50%, code 60%)"),
         ("code = 0.5", 'code = "50%"', "no other source takes the rest"),
+        ("code = 1, web = 3", 'code = 1, web = "100%"', 'leaves nothing for "code"'),
         ("code = 0.5", "code = 0", "leaves no source with a weight"),
         ("code = 0.5", "code = 1, web = 1", "names a source twice"),
         ("{ code = 1, web = 3 }", "[3, 1]", "must be a table of numbers"),

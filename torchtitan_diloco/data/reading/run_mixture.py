@@ -113,7 +113,7 @@ class RunMixture:
         wanted = self._wanted()
         if self._latest is not None:  # the branch has inherited numbers
             passed = [stage for stage in self.plan if stage not in self.later_stages]
-            wanted = with_shares(as_numbers(wanted), weights_after(self._own_weights, passed))
+            wanted = with_shares(wanted, weights_after(self._own_weights, passed))
         if not (self._caps or (self._latest and self.later_stages and _has_shares(wanted))):
             return tuple(self._agreed)
         first, *_ = plan_mixture(wanted, self.later_stages, self._caps, origin)

@@ -73,8 +73,9 @@ def fractions[Name](weights: Mapping[Name, Weight]) -> dict[Name, float]:
     return {name: weight / total for name, weight in numbers.items()}
 
 
-def with_shares(numbers: Mapping[str, float], written: Mapping[str, Weight]) -> dict[str, Weight]:
-    """Undo `as_numbers`: return the ``written`` share of each source to which the ``numbers`` give that share."""
+def with_shares(inherited: Mapping[str, Weight], written: Mapping[str, Weight]) -> dict[str, Weight]:
+    """Undo `as_numbers` for a branch: restore each ``written`` share that the ``inherited`` weights give its source."""
+    numbers = as_numbers(inherited)
     parts = fractions(numbers)
     shares = {
         name: weight

@@ -431,14 +431,16 @@ def milestone_command(run: Subject) -> Iterator[str]:
 
 
 def token_milestones(run: Subject) -> Iterator[str]:
-    """Judge the disk only for a new run whose milestones will be on this machine."""
-    for view in (each for each in run.views if each.milestones.tokens):
-        if slips := list(too_many_milestones(view)):
-            yield from slips
-            continue
-        is_new = _may_begin(run) and not is_branch(view)
+    """Refuse a new run whose milestones would fill the disk. One that has begun gets a warning for too many."""
+    is_new = _may_begin(run)
+    for view in (as_branch(each) for each in run.views if each.milestones.tokens):
+        slips = list(too_many_milestones(view))
+        yield from _errors(slips) if is_new else slips
+        has_length = view.training.cooldown_tokens or not is_branch(
+            view
+        )  # a branch's origin may be elsewhere
         has_size = run.purpose.may_import_torch or approximate_shape(view)
-        if is_new and has_size and (folder := _milestones_here(run, view)):
+        if is_new and not slips and has_length and has_size and (folder := _milestones_here(run, view)):
             yield from too_large_milestones(view, parameter_count(view), folder)
 
 

@@ -17,7 +17,7 @@ SUGGESTED_MILESTONES = 20
 
 
 def _own_tokens(config: RunConfig) -> int:
-    """Return the budget. That of a cooldown counts from its origin."""
+    """Return the budget. That of a branch, as ``as_branch`` resolves it, counts from its origin."""
     return config.training.cooldown_tokens or config.training.tokens or 0
 
 
@@ -27,7 +27,7 @@ def _remedy(config: RunConfig) -> str:
 
 
 def too_many_milestones(config: RunConfig) -> Iterator[Finding]:
-    """Yield an error for a value that is a slip on any machine."""
+    """Yield a finding for a value that is a slip on any machine."""
     every = config.milestones.tokens
     if not every:
         return
@@ -36,7 +36,6 @@ def too_many_milestones(config: RunConfig) -> Iterator[Finding]:
         yield Finding(
             f"{KEY}: {every:,} asks for {count:,} milestones, which are never pruned",
             _remedy(config),
-            severity="error",
         )
 
 

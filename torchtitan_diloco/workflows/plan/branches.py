@@ -11,8 +11,8 @@ from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.config.stages import stage_names, written_plan
 from torchtitan_diloco.data.reading.file_mixture import file_weights
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.history.stages import weights_after
-from torchtitan_diloco.outer.history.weights import Weight, as_numbers, with_shares
+from torchtitan_diloco.outer.history.stages import by_run_name, weights_after
+from torchtitan_diloco.outer.history.weights import Weight, with_shares
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.folder import StepPaths
 
@@ -62,5 +62,5 @@ def _with_written_shares(inherited: dict[str, float], view: RunConfig, merged: i
     names = dict(zip(view.data.paths, stage_names(view.data.sources), strict=True))
     own = file_weights(view)
     written = weights_after(own, [stage for stage in written_plan(view) if stage.at_tokens <= merged])
-    numbers = as_numbers({path: inherited.get(path, own[name]) for path, name in names.items()})
-    return with_shares(numbers, {path: written[name] for path, name in names.items()})
+    weights = with_shares(own | by_run_name(inherited, names), written)
+    return {path: weights[name] for path, name in names.items()}

@@ -39,7 +39,7 @@ def test_a_new_run_on_this_machine_needs_the_space():
     assert "its 40 milestones are never pruned" in error
 
 
-def test_this_disk_stops_neither_a_run_at_other_sites_nor_one_that_has_begun():
+def test_this_disk_stops_no_run_at_other_sites_and_nothing_stops_one_that_has_begun():
     assert errors('"50B"', "slurm.nodes = 16") == []
     begun = RunDefaults(load_config("run.toml").defaults.values, DefaultsSource.RUN)
-    assert errors('"50B"', defaults=begun) == []
+    assert errors('"50B"', defaults=begun) == errors(500, defaults=begun) == []
