@@ -148,9 +148,10 @@ def _is_torn(path: Path) -> bool:
 
 
 def mode_of_copy(source: Path, folder: Path) -> int:
-    """Return the mode with which a new file in ``folder`` shows its content to nobody who cannot read ``source``.
+    """Return the mode for a new file in ``folder`` that opens it to no more users than the mode of ``source`` does.
 
-    Its owner can edit it. If either path cannot be examined, nobody else can read it.
+    The folders' own permissions are not compared. Its owner can edit it.
+    If either path cannot be examined, nobody else can read it.
     """
     private = stat.S_IRUSR | stat.S_IWUSR
     try:
