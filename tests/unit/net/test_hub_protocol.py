@@ -20,8 +20,12 @@ OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "ste
         (
             p.Join({}, 1, {}),
             {"spec": {}, "step": 1, "state": {}, "overdue": False, "amend": False}
-            | {"rejoins": False, "record_bytes": 0, "defaults": {"values": {}, "source": 0}}
-            | {"protocol": 2, "version": __version__, "folder_id": "", "started": 0.0},
+            | {
+                "rejoins": False,
+                "record_bytes": 0,
+                "defaults": {"values": {}, "source": 0, "knows_spool": False},
+            }
+            | {"protocol": 3, "version": __version__, "folder_id": "", "started": 0.0},
         ),
         (p.Admit(2), {"slot": 2}),
         (p.Admit(2, True), {"slot": 2, "warming": True}),

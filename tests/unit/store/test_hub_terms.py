@@ -33,8 +33,8 @@ def test_every_stored_state_has_every_compared_key_and_no_sentence(release: str,
             ]
     assert states
     compared = {key for key in agreed_settings(RunConfig()) if not key.startswith("transport.")}
-    # These are newer than every stored state, whose runs had them unset. Islands take an absent key for an unset one.
-    unset = {"data.temperature": None, "data.max_epochs": None}
+    # These are newer than some stored states, whose runs had them unset. Islands take an absent key for an unset one.
+    unset = dict.fromkeys(["data.temperature", "data.max_epochs", "data.origin_seq_len"])
     assert not differences(unset, {}, ())
     compared -= unset.keys()
     for state in states:

@@ -60,6 +60,7 @@ def test_islands_agree_on_what_defines_the_run_and_not_on_what_is_local(tmp_path
         "data.held_out",
         "data.loader_ranks",
         "data.max_epochs",
+        "data.origin_seq_len",
         "data.temperature",
         "data.seed",
         "data.shards",
