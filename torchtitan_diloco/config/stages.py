@@ -110,7 +110,7 @@ def _weights_by_name(table: StageTable) -> dict[str, Weight]:
 def broken_stages(config: RunConfig) -> Iterator[Broken]:
     """Yield (keys, message) for each violated rule of the stages, the sources' names and shares, and the caps."""
     yield from _broken_names(config.data.sources)
-    yield from _broken_shares(config.data.sources)
+    yield from _broken_shares(config)
     yield from _broken_caps(config)
     if not config.stages:
         return
@@ -170,12 +170,15 @@ def _broken_names(sources: Sequence[DataSource]) -> Iterator[Broken]:
             yield (key,), f"({_listed([source.name])}) has an ending that stages ignore; remove it"
 
 
-def _broken_shares(sources: Sequence[DataSource]) -> Iterator[Broken]:
+def _broken_shares(config: RunConfig) -> Iterator[Broken]:
+    sources = config.data.sources
     keys = tuple(f"data.sources[{i}].weight" for i, source in enumerate(sources) if is_share(source.weight))
     if not keys:
         return
     weights = {name: source.weight for name, source in zip(stage_names(sources), sources, strict=True)}
-    for message in wrong_shares(weights):
+    # A branch may begin within a stage whose shares leave nothing for numbers that a later stage needs.
+    is_within_stages = bool(config.stages) and not config.checkpoint.initial_load_model_only
+    for message in wrong_shares(weights, kept=weights if is_within_stages else ()):
         yield keys, message
 
 

@@ -330,6 +330,19 @@ def test_a_branch_ends_where_amend_has_let_its_run_end():
     assert written["training"]["tokens"] == 640 and "stages" not in written
 
 
+@pytest.mark.slow
+def test_a_branch_begins_within_a_stage_whose_shares_leave_nothing_for_a_source():
+    stages = 'stages = [{ at_tokens = 192, weights = { math = "100%" } }, { at_tokens = 704, weights = { math = "50%" } }]\n'
+    Path("all.toml").write_text(MAIN[: MAIN.index("stages")] + stages + MAIN[MAIN.index("data.sources") :])
+    train("all.toml")
+    assert [one["weight"] for one in branch("--at 512 --cooldown 1K", "all.toml")["data"]["sources"]] == [
+        0,
+        "100%",
+    ]
+    assert dispatch(["branch", "all.toml", "--at", "512", "-o", "same.toml"]) == 0
+    assert [source.weight for source in load_config("same.toml").config.data.sources] == [1, "100%", 0]
+
+
 def test_given_weights_outlast_the_later_stages():
     Path("main.toml").write_text(
         MAIN.replace("math = 1, code = 0 } },", "math = 1, code = 0 }, lr_scale = 0.25 },")

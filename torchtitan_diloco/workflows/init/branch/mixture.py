@@ -11,7 +11,14 @@ from torchtitan_diloco.config.stages import stage_names, tables_of, written_plan
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import FILE_PLAN, WEIGHTS
 from torchtitan_diloco.outer.history.stages import plan_in_effect
-from torchtitan_diloco.outer.history.weights import Weight, describe_weights, is_weight, parse_weight, weighed
+from torchtitan_diloco.outer.history.weights import (
+    Weight,
+    describe_weights,
+    fractions,
+    is_weight,
+    parse_weight,
+    weighed,
+)
 from torchtitan_diloco.store.branch_point import BranchPoint
 from torchtitan_diloco.store.model_record import CORPORA
 from torchtitan_diloco.workflows.check.stored_run import weights_at
@@ -43,6 +50,12 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None, *, ke
             f"{SOURCES}: the file lacks a source of the origin's mixture; add it, or give --weights"
         )
     by_name = dict(zip(names, weights, strict=True))
+    stages = _later_stages(view, point, with_weights=given is None) if keeps_stages else []
+    if (
+        given is None and not stages
+    ):  # a stage's shares may have left nothing for a source that still has a number
+        parts = fractions(by_name)
+        by_name = {name: weight if parts[name] else 0.0 for name, weight in by_name.items()}
     is_amended = WEIGHTS in point.amended()
     if is_amended:
         draft.put("checkpoint.initial_load_mixture", False)
@@ -51,7 +64,7 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None, *, ke
     remark = f"It trains on {describe_weights(weighed(by_name))}"
     if view.data.max_epochs:
         remark += " as far as data.max_epochs allows"
-    if keeps_stages and (stages := _later_stages(view, point, with_weights=given is None)):
+    if stages:
         draft.put("stages", stages)
         draft.remarks.append(f"{remark}, and goes through the run's later stages.")
     else:
