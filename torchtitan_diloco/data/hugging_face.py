@@ -29,7 +29,7 @@ LONGEST_PAUSE_S = 600
 LEAST_TIMEOUT_S: float = 30
 """For the reply to an API request. A larger HF_HUB_DOWNLOAD_TIMEOUT raises it."""
 LONGEST_TIMEOUT_S = 86400
-"""The guides of some mirrors set HF_HUB_ETAG_TIMEOUT to decades, which overflows in the client of huggingface_hub 2."""
+"""An HF_HUB_ETAG_TIMEOUT of decades would overflow in the client of huggingface_hub 2."""
 
 _LOG_IN = "request access on its page at Hugging Face, and run `hf auth login` with that account"
 _CONNECT = "repeat the command on a machine that reaches the Hub, such as a login node"

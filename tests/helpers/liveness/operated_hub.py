@@ -36,7 +36,7 @@ from torchtitan_diloco.store.milestones import MilestoneWriter
 SAMPLES, MOST_EARLY = 512, 1 / 3
 """The corpus, and the share of it that may be repeated early whatever the faults. Ignoring the epochs would repeat half."""
 SMALL_CORPUS = {"decoupled": 40, "diloco": 14}
-"""The corpus of the pinned seeds, in sync intervals of one site. The longest terms are 34 and 4."""
+"""The corpus of ``SmallSearch``, in sync intervals of one site. The longest terms are 34 and 4."""
 JOB_S, QUEUE_S, LIMIT_S = 80.0, 40.0, 20_000.0
 LOOK_S = 20.0
 CUT_REPLAYS, RESULTS_PER_STATE = 5, 16

@@ -133,12 +133,7 @@ class Search(Stalls):
         self.history = History(stack, self.clock)
         islands = islands or rng.choice([1, 2, 2, 3])
         outer = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
-        fragments = rng.choice([1, 2, 4])
-        shape = {
-            "sync_every": 4 * rng.choice([1, 2]),
-            "fragments": fragments,
-            "overlap": rng.choice([0, 1]),
-        }
+        shape = self.draw_shape()
         self.config = config_of(islands, {"max_staleness": 32}, outer=outer, found="any", **shape)
         self.config.method = method or rng.choice(["decoupled", "decoupled", "diloco"])
         self.config = self.configure(self.config)
@@ -151,6 +146,11 @@ class Search(Stalls):
         self.ended, self.stops, self.injected = False, Counter(), Counter()
         self.out_of_data = set()  # the islands whose chains have ended for that reason
         self.reasons = []  # the island and the reason of every job's end
+
+    def draw_shape(self):
+        fragments = self.rng.choice([1, 2, 4])
+        sync_every = self.rng.choice([4, 8])
+        return {"sync_every": sync_every, "fragments": fragments, "overlap": self.rng.choice([0, 1])}
 
     def configure(self, config):
         """Return the [semi_sync] of all sites."""

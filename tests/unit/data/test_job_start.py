@@ -154,7 +154,7 @@ def run_file(corpus: Path, tokenizer_dir: Path, tmp_path: Path) -> str:
         ("--training.seq_len 16 --model.hf_assets_path absent", "was prepared for 8"),
         ("--model.hf_assets_path bundled:bpe2048", "is not the one that the corpus"),
         (
-            "--training.seq_len 16 --data.sources [] --validation.enable --validation.dataset_path {}",
+            "--training.seq_len 12 --data.sources [] --validation.enable --validation.dataset_path {}",
             "was prepared for 8",
         ),
     ],

@@ -24,7 +24,8 @@ from torchtitan_diloco.slurm import chain, client, queue, queued_scripts, restar
 from torchtitan_diloco.slurm.publishing import publish_options
 
 RUN = """
-model.name = "llama3"
+model = { name = "llama3", n_layers = 1 }
+job.require_hf_export = false
 transport = { kind = "hub", urls = ["https://hub.test:1"] }
 slurm.nodes = 1
 """
