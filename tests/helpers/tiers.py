@@ -31,12 +31,14 @@ def tier_of(item: pytest.Item) -> str:
 
 
 def move_unsampled_cases(items: list[pytest.Item]) -> None:
-    """Leave N cases of each test with the marker ``sample(N)`` in their tier, and move its others to the next one."""
+    """Leave N cases of each test with the marker ``sample(N)`` in its first tier, and move the others there to the next."""
     groups = defaultdict(list)
     for item in items:
-        if (marker := item.get_closest_marker("sample")) and tier_of(item) in NEXT_TIER:
-            groups[item.path, item.originalname, tier_of(item), *marker.args].append(item)
-    for (_, _, tier, count), cases in groups.items():
+        if marker := item.get_closest_marker("sample"):
+            groups[item.path, item.originalname, *marker.args].append(item)
+    for (_, _, count), group in groups.items():
+        tier = min(map(tier_of, group), key=TIERS.index)
+        cases = [case for case in group if tier_of(case) == tier and tier in NEXT_TIER]
         # A hash spreads the sample over all parameters, and a new case replaces at most one of its members.
         cases.sort(key=lambda case: zlib.crc32(case.name.encode()))
         for case in cases[count:]:

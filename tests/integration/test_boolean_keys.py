@@ -72,6 +72,7 @@ def unchanged(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return trainer_settings(runs[0])
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("key", BOOLEANS)
 def test_the_other_value_trains_or_is_refused(key: str, unchanged: dict[str, Any], tmp_path: Path) -> None:
     run = new_run(tmp_path)

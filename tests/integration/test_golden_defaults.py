@@ -209,6 +209,7 @@ def test_without_a_fault_the_comparison_passes(
     assert len(run.check("hub", tmp_path)) >= 8
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
 def test_a_planted_fault_is_seen(fault: Fault[Run], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     by_torch(monkeypatch)  # whose code the faults are planted in

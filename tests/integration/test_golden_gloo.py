@@ -9,6 +9,8 @@ from tests.golden.compare import check_run, read_send, rounds
 from tests.golden.gloo_run import GlooRun, run_gloo
 from tests.golden.island import Case, Plan, paces
 
+pytestmark = pytest.mark.release  # tests/exhaustive/golden has such runs in one process
+
 LAYOUTS = {"1+1": [[0], [2]], "2+2": [[0, 1], [2, 3]], "2+1": [[0, 1], [2]], "1+1+1": [[0], [1], [2]]}
 """Processes of each island."""
 

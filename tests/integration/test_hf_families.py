@@ -144,6 +144,7 @@ def whole_document():
     return inputs[start:stop], labels[stop - 1]
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("family", MODEL_FOR_CAUSAL_LM_MAPPING_NAMES)
 def test_a_family_exports_as_it_trained_or_is_refused_with_its_cause(family, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

@@ -150,6 +150,7 @@ def start(enter, way):
     return ended.value.code
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "way",
     [

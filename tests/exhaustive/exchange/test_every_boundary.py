@@ -38,6 +38,7 @@ def schedules(islands: int, overlap: int, kind: str) -> Iterator[Schedule]:
         yield Schedule(islands, SLOTS, FRAGMENTS, overlap, {number: Fault(kind)}, more=1)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("overlap", [0, 1, 2, 3])
 @pytest.mark.parametrize("islands", [2, pytest.param(3, marks=pytest.mark.slow)])

@@ -99,11 +99,11 @@ def situations():
     for shape in SHAPES:
         for tokens in (3000, None):
             for at in (7.0, 19.7, 21.9):
-                yield pytest.param(
-                    shape, tokens, at, marks=[pytest.mark.slow] * ((shape, tokens, at) not in IN_CI)
-                )
+                later = pytest.mark.slow if at == 7.0 else pytest.mark.release
+                yield pytest.param(shape, tokens, at, marks=() if (shape, tokens, at) in IN_CI else later)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("shape, tokens, at", list(situations()))
 def test_the_healthy_islands_pause_for_seconds_and_lose_nothing(tmp_path, fault, shape, tokens, at):
@@ -154,6 +154,7 @@ def test_a_restarted_island_needs_no_timeout_to_join(tmp_path, fault):
         assert site.jobs == 2 and run.times.first_after(site, started) - started <= REJOIN_S
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_hung_island_is_left_out_and_one_delta_per_fragment_carries_the_outage(tmp_path, shape):
     with training(tmp_path, shape, step_s=(1.0, 1.0)) as run:
@@ -191,6 +192,7 @@ def test_an_outage_has_no_more_deltas_in_flight_than_usual(tmp_path):
             assert sum(not flight.is_empty for flight in run.sites[0].method.loop.flights) <= 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_without_a_budget_a_slow_island_is_no_fault_and_trains_every_step(tmp_path, shape):
     with training(tmp_path, shape, None, step_s=(1.0, 7.0)) as run:
@@ -216,6 +218,7 @@ def test_a_predecessor_that_wakes_does_not_displace_its_successor(tmp_path, wake
         run.require_one_history()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_empty_slots_do_not_hide_closed_payload_ports(tmp_path, shape):
     with training(tmp_path, shape, step_s=(1.0, 1.0), unmerged_timeout_s=200.0) as run:

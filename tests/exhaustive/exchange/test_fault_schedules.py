@@ -66,6 +66,7 @@ def test_a_planted_constant_does_not_replace_the_registered_transport(monkeypatc
     assert transport_class("memory") is memory.alone
 
 
+@pytest.mark.slow
 def test_a_failing_schedule_gets_as_small_as_it_can_be_and_is_described(monkeypatch):
     plant(SILENT_CONFIRM, monkeypatch)
     seed = 48

@@ -27,7 +27,7 @@ def test_every_campaign_ends_with_one_model(tmp_path, seed):
         run.search(FAULTS)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "owner, name, settings, finding",
     [
@@ -120,6 +120,7 @@ def test_the_last_island_resumes_alone_and_a_stale_one_names_it_even_beside_a_ne
     assert training(run, 150) == run.sites and ("not_joined", 0) not in alerts(run)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("run", [4], indirect=True)
 @pytest.mark.parametrize("skew_s, has_lighthouse", [(0, True), (15, True), (0, False)])
 def test_exactly_one_of_the_islands_that_stop_together_resumes_alone(run, skew_s, has_lighthouse):
@@ -276,6 +277,7 @@ def test_an_island_whose_removal_a_stalled_disk_hides_does_not_train(run, monkey
     assert last in training(run, 150)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "run, routes, staying",
     [

@@ -45,6 +45,7 @@ def busy(run, intervals=6):
 
 
 # Without an overlap, each slot blocks all islands for about 1.3 s.
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "slowness, fragments, overlap, least",
     [
@@ -113,6 +114,7 @@ def test_after_the_end_neither_a_late_site_nor_a_finished_one_waits(tmp_path):
             assert reason in end[0]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "slowness, settings, island, finding",
     [

@@ -137,7 +137,7 @@ def trust_the_initial_members(monkeypatch):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "disable, actions, finding",
     [
@@ -198,6 +198,7 @@ def test_a_site_overtakes_only_if_half_of_its_job_suffices(run):
     assert tokens(large) > tokens(small)
 
 
+@pytest.mark.slow
 def test_the_overtaken_work_is_lost_without_an_alert_and_one_fork_is_kept(run):
     large, small = run.sites
     lost = 0
@@ -241,6 +242,7 @@ def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_co
     assert trains(large, 40)[0]
 
 
+@pytest.mark.slow
 def test_overtakings_that_win_are_not_counted(run):
     large, small = run.sites
     for _ in range(restart_files.MAX_LOST_OVERTAKINGS + 1):
@@ -252,6 +254,7 @@ def test_overtakings_that_win_are_not_counted(run):
         assert reason == ["walltime"]
 
 
+@pytest.mark.slow
 def test_an_amendment_survives_an_overtaking_and_an_older_one_does_not_return(run):
     large, small = run.sites
     run.start_job(small, 100)
@@ -306,6 +309,7 @@ def test_a_loser_that_only_hears_of_the_end_counts_its_fork_as_lost(run):
         assert account.trained == small.trained
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", ["nothing", "an old copy", "its folder", "the file"])
 def test_an_island_moves_only_with_its_folder_or_on_request(run, way):
     large, _ = run.sites

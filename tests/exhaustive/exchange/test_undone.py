@@ -56,6 +56,7 @@ def test_a_site_neither_waits_for_a_discarded_history_nor_adopts_its_amendment_a
     run.require_undone(site.saved_state)
 
 
+@pytest.mark.slow
 def test_after_a_purge_the_queued_site_repeats_the_rollback_and_keeps_the_correction(run):
     queued, site = run.sites
     step = roll_back(run, site)

@@ -66,12 +66,13 @@ USE = [
 FAULTS = [fault for fault in CODEC_FAULTS if fault.case in RUNS] + USE
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("run", RUNS)
 def test_without_a_fault_the_comparison_passes(run: str, tmp_path: Path) -> None:
     assert len(RUNS[run].check(tmp_path)) >= 2
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
 def test_a_planted_fault_is_seen(fault: Fault[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     by_torch(monkeypatch)  # whose code it is planted in

@@ -274,12 +274,14 @@ STREAMING = [
 ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("alpha", [0.0, 0.5])
 @pytest.mark.parametrize("overlap", [0, 1, 3, 7])
 def test_streaming_in_four_fragments_trains_as_simulated_over_ten_windows(overlap, alpha, tmp_path):
     compare(tmp_path, Case(lr=0.5, momentum=0.6, fragments=4, overlap=overlap, alpha=alpha), STREAMING)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("islands", [2, 5])
 def test_streaming_in_as_many_fragments_as_steps_trains_as_simulated(islands, tmp_path):
     plans = [Plan(8, 8 * WINDOWS + 3, rows=rows) for rows in (2, 3, 1, 1, 2)]

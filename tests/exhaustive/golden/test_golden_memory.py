@@ -19,6 +19,7 @@ EVERY_STEP = [Plan(1, 4, rows=2), Plan(2, 8, rows=3), Plan(3, 12, rows=1)]
 EVERY_SEVENTH = [Plan(7, 24, rows=2), Plan(5, 16, rows=3), Plan(6, 20, rows=1)]
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("weight", ["tokens", "steps", "equal"])
 @pytest.mark.parametrize("plans", [EVERY_STEP, EVERY_SEVENTH], ids=["H1", "H7"])
 @pytest.mark.parametrize("islands", [2, 3])

@@ -123,12 +123,13 @@ def run_of(case: Case) -> MemoryRun:
     return MemoryRun(case, PLANS if case.fragments == 1 else LONG_PLANS)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("case", sorted({fault.case for fault in FAULTS}, key=repr), ids=repr)
 def test_without_a_fault_the_comparison_passes(case: Case, tmp_path: Path):
     assert len(run_of(case).check(tmp_path)) >= 3
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
 def test_planted_fault_is_seen(fault: Fault[Case], tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     by_torch(monkeypatch)  # whose code it may be planted in

@@ -63,6 +63,7 @@ def inject(search, site, fault):
         search.clock.at(search.clock.now + seconds, end)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize(
     "shape, tokens, at",

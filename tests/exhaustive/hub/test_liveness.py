@@ -69,7 +69,7 @@ def test_a_fault_that_outlasts_the_others_raises_its_alert(tmp_path, seed):
         assert site.island.id in alerts()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_search_finds_a_join_that_every_step_replaces(tmp_path, monkeypatch):
     monkeypatch.setattr(spool, "is_same_join", operator.eq)
     with pytest.raises(AssertionError, match="are not merged"):  # noqa: PT012 - any seed may find it
@@ -117,7 +117,7 @@ def forget_lost_logs(monkeypatch):
     monkeypatch.setattr(stored, "earlier_logs", lambda logs, origin: [])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "disable, actions, finding",
     [

@@ -10,6 +10,7 @@ from tests.helpers.liveness.search import Search, searching
 LINKS = [(Https, 1.0), (Https, 0.1)]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("assignment", [ELASTIC, {}], ids=["elastic", "shards"])
 @pytest.mark.parametrize("restarts", [False, True], ids=["one hub", "restarted"])
 @pytest.mark.parametrize("absence", ["dead link", "walltime"])

@@ -42,6 +42,7 @@ def alerts_within(search, seconds):
     return found
 
 
+@pytest.mark.sample(1)
 @METHODS
 @WAYS
 def test_a_cut_off_island_keeps_its_job_until_the_offline_timeout_and_loses_no_work(run_of, method, way):
@@ -101,6 +102,7 @@ def test_a_job_that_begins_in_an_outage_waits_for_the_offline_timeout_of_its_fil
         assert any("patience_s" in reason for _, reason in search.reasons) == gives_up
 
 
+@pytest.mark.sample(1)
 @METHODS
 @pytest.mark.parametrize("timeout_s", [0.0, TIMEOUT_S])
 def test_reconnecting_repeats_the_requests_that_a_hub_has_ignored(run_of, method, timeout_s):
@@ -119,6 +121,7 @@ def test_reconnecting_repeats_the_requests_that_a_hub_has_ignored(run_of, method
         assert actions(search) == ["reconnect", "merged"] and not search.stops
 
 
+@pytest.mark.sample(2)
 @METHODS
 @pytest.mark.parametrize("way", [(Https, 200.0), (Spool, 200.0)], ids=["https", "spool"])
 def test_a_link_that_takes_many_intervals_is_no_fault(run_of, method, way):
@@ -128,6 +131,7 @@ def test_a_link_that_takes_many_intervals_is_no_fault(run_of, method, way):
         assert search.history.merges and actions(search) == [] and not search.stops
 
 
+@pytest.mark.sample(2)
 @METHODS
 @WAYS
 def test_a_long_first_compilation_and_long_saves_are_no_fault(run_of, method, way):
@@ -169,6 +173,7 @@ def test_a_long_download_through_a_spool_is_no_fault(run_of):
         assert actions(search) == [] and not search.stops
 
 
+@pytest.mark.sample(2)
 @METHODS
 @WAYS
 @pytest.mark.parametrize("fault", ["dead link", "crash"])

@@ -36,7 +36,7 @@ def test_a_returning_site_gets_level_and_every_sites_tokens_are_useful(tmp_path,
     assert findings(tmp_path, seed) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("overrides", "expected"),
     [({}, {"slow rejoin"}), (UNPACED, {"slow rejoin", "joiner stays behind", "member falls behind"})],
@@ -66,6 +66,7 @@ def test_pacing_changes_no_slot_on_the_recipes_links(tmp_path):
     assert len(paced) > 300 and paced == merges("unpaced", UNPACED)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fragments", [2, pytest.param(20, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("direction", ["upload", "download"])
 def test_the_interval_follows_a_slow_link_and_returns(tmp_path, direction, fragments, caplog):

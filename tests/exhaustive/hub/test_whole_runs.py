@@ -48,6 +48,7 @@ def test_a_returning_site_is_merged_before_the_hub_knows_that_a_spool_site_is_de
         assert len(run.deployment.hub.membership.alive()) == 2 and run.history.since(began)[0, 0] >= 3
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
 def test_the_run_does_not_wait_an_hour_for_a_dead_spool_site(tmp_path, method):
     with beside_a_spool_site(tmp_path, method, slowdown=5, **TIMEOUTS) as run:
@@ -159,7 +160,7 @@ def restart_in_an_outage(monkeypatch):
     monkeypatch.setattr(MergeWatch, "_book", without_outages)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mutate", "finding"),
     [

@@ -68,6 +68,7 @@ def digests_in(capability: str, threads: int) -> str:
     return rest.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capability, threads", [("default", 1), ("avx2", 2)])
 def test_bytes_and_bits_are_those_of_every_other_cpu(capability, threads):
     assert digests_in(capability, threads) == digests()

@@ -81,6 +81,7 @@ def mistype(run):
     run.network.clock.at(100, partial(run.amend, 10.0, "hub"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [slow(DEFAULTS[0]), DEFAULTS[1]])
 @pytest.mark.parametrize("where", ["hub", slow(1)])
 def test_a_correction_reaches_islands_that_are_all_on_probation(run_of, method, where):
@@ -101,6 +102,7 @@ def test_a_correction_reaches_islands_that_are_all_on_probation(run_of, method, 
         assert any(island in event["participants"] for event in run.of(island, "round")[-8:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [DEFAULTS[0], slow(DEFAULTS[1])])
 @pytest.mark.parametrize("where", [slow("hub"), 1])
 def test_jobs_wait_for_one_correction_without_training(run_of, monkeypatch, method, where):

@@ -137,6 +137,7 @@ def test_a_late_site_reads_what_an_absent_one_has_leased(fleet_of, shape, first_
     assert repeated_early(fleet) <= 2 * fleet.config.sync_every * first.learner.batch_size
 
 
+@pytest.mark.slow
 def test_a_slow_site_gives_leases_back_when_a_fast_one_joins(fleet_of):
     fleet = budgeted_fleet(fleet_of, SHAPES["decoupled"], (1, 16), epochs=0.97, samples=3000)
     slow, fast = fleet.sites
@@ -161,6 +162,7 @@ def test_the_leases_at_the_end_of_a_budget_leave_few_samples_for_a_branch_to_ski
     assert sum(run_positions(fleet.network.hub.run.state.describe()).values()) - consumed <= 64
 
 
+@pytest.mark.slow
 def test_an_island_with_the_longest_term_shares_a_run_with_a_bounded_one(fleet_of, monkeypatch):
     """Releases before 0.8.0 always ask for the longest term."""
     bound = LeasedData._bound_term

@@ -75,6 +75,7 @@ def events_of(fleet, island, *kinds):
     return events(fleet.folder / f"island-{island}", *kinds)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", HUB_METHODS)
 @pytest.mark.parametrize("step", [slow(1), 43, slow(160)])
 def test_one_fault_is_rejected_and_counted_as_lost(fleet_of, method, step):
@@ -192,6 +193,7 @@ def test_peers_reach_the_same_verdict_without_a_hub(islands, size):
     assert rejected == [False] * (islands - 1) + [True]
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "mixes", [("global", "global"), ("global", "pair"), ("global", "none")], ids="-".join
 )
@@ -212,6 +214,7 @@ def test_gossip_keeps_a_fault_out_of_the_final_model(mixes, step, size):
 HEALTHY = {f"{method}: {name}": case for method in HARDEST for name, case in healthy_cases(method).items()}
 
 
+@pytest.mark.sample(20)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HEALTHY)
 def test_a_healthy_run_has_no_outlier_and_keeps_its_digests(tmp_path, name):
@@ -240,6 +243,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sample(20)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
 def test_the_model_is_that_of_a_run_without_the_faulty_steps(tmp_path, name):

@@ -32,11 +32,13 @@ CASES = {
 PATHS = {"hub": HubPath, "gloo": GlooPath}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("case", CASES)
 def test_an_outage_of_the_hub_changes_nothing_that_the_run_learns(tmp_path, case):
     assert compare(tmp_path, CASES[case], HubPath) == {}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "seed, fragments, overlap",
     [(26, 2, 1), (50, 4, 3)],

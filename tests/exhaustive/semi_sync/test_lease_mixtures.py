@@ -21,6 +21,7 @@ def fleet_of(tmp_path, monkeypatch):
         yield partial(LeasingFleet, network, tmp_path, monkeypatch)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(("islands", "batch_size"), [(1, 1), (3, 2)])
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
 @pytest.mark.parametrize("weight", [0.1, 0.02])

@@ -129,6 +129,7 @@ def test_a_checkpoint_that_is_resumed_twice_is_merged_once(fleet_of):
     assert fleet.check_accounts().keys() == {"crash"} and fleet.arrived.max() <= 60
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
 @pytest.mark.usefixtures("unlimited_outage")
 def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet_of, method, caplog):
@@ -160,6 +161,7 @@ def test_equal_islands_with_unequal_uploads_contribute_equally(fleet_of):
         np.testing.assert_allclose(state.anchor[:3], 200, rtol=0.05)
 
 
+@pytest.mark.slow
 def test_an_upload_of_six_sync_intervals_is_merged_and_reported(fleet_of):
     fleet = fleet_of([1, 1], 400, uploads=[0.2, 48])
     warnings = []
@@ -234,6 +236,7 @@ def test_nothing_is_merged_twice_if_the_hub_returns_to_a_backup(fleet_of):
     assert fleet.arrived[:, 1] == pytest.approx([fleet.sites[1].trained / TOKENS] * 2, abs=0.1)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("until", [104, 108, 112, 116])
 def test_work_that_only_some_fragments_merge_does_not_advance_the_run(fleet_of, until):
     fleet = fleet_of([3, 1], 200, sync_every=4, overlap=0)

@@ -163,6 +163,7 @@ def test_a_cap_and_a_share_hold_at_a_hub_through_stages_and_stops(tmp_path, meth
         assert learner.record.steps[-1][2] == pytest.approx(BATCH * np.array(second))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 def test_a_slow_site_that_skips_steps_gets_the_shares_too(tmp_path, method):
     learners = [Counting(island) for island in range(2)]

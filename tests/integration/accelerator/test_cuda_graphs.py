@@ -113,7 +113,7 @@ def case(name: str, size: int, settings: str, marks: Any = (), **options: bool) 
 @pytest.mark.parametrize(
     "size, settings, options",
     [
-        case("single", 1, SMALL, pytest.mark.ci, heals=True),
+        case("single", 1, SMALL, heals=True),
         case(
             "sharded",
             2,
@@ -172,7 +172,6 @@ def job_that_loses_its_gradients(*, run: str) -> str:
     return str(raised.value)
 
 
-@pytest.mark.ci
 def test_without_reattached_gradients_the_island_stops_in_the_next_step(on_simulator, new_run):
     run = new_run("graphs")
     message = on_simulator(job_that_loses_its_gradients, run=str(run))

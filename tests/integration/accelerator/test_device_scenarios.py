@@ -54,7 +54,6 @@ def one_island(suite: Suite, name: str, options: Options) -> Trial:
     return suite.trial(name, options)
 
 
-@pytest.mark.ci
 def test_two_islands_average_gradients_each_on_its_own_device(suite: Suite) -> None:
     trial = suite.trial("smoke-sync", METHODS["sync"] | SHORT | {"ranks": 1}).run()
     require_learning(trial)
@@ -63,7 +62,6 @@ def test_two_islands_average_gradients_each_on_its_own_device(suite: Suite) -> N
         assert all(f"simulated devices: {island}\n" in trial.island_logs(island) for island in (0, 1))
 
 
-@pytest.mark.ci
 def test_a_sharded_island_streams_fragments_and_saves_through_pinned_memory(suite: Suite) -> None:
     trial = one_island(suite, "smoke-streaming", checks.STREAMING | PINNED).run()
     require_learning(trial)

@@ -6,7 +6,6 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
-import pytest
 import torch
 from torch import nn
 
@@ -14,8 +13,6 @@ from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.config import state_size
 from torchtitan_diloco.outer.fragments import balanced
 from torchtitan_diloco.outer.kernels import buffer_pool
-
-pytestmark = pytest.mark.ci
 
 HERE = "tests.integration.accelerator.test_staging_rules"
 STAGING, PINNED, SAVES, CLOCK = (

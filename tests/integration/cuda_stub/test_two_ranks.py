@@ -77,9 +77,7 @@ def nccl_calls(folder: Path) -> dict[str, dict[str, list[str]]]:
 
 
 @pytest.mark.parametrize("path", PATHS)
-@pytest.mark.parametrize(
-    "settings", [pytest.param((), marks=pytest.mark.ci, id="plain"), pytest.param(LIKE_14B, id="like_14b")]
-)
+@pytest.mark.parametrize("settings", [pytest.param((), id="plain"), pytest.param(LIKE_14B, id="like_14b")])
 def test_two_ranks_train_save_and_resume(path, settings, two_gpus, corpus, tmp_path, monkeypatch):
     calls = tmp_path / "calls"
     calls.mkdir()

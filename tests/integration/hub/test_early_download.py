@@ -82,6 +82,7 @@ def run(tmp_path, monkeypatch):
         yield Run(hub, stack, monkeypatch)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("arrived", [0, 3, TENSORS])
 def test_the_join_finishes_the_same_snapshot_although_the_run_has_moved_on(run, arrived):
     run.cut_after = arrived

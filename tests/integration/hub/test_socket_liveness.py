@@ -28,6 +28,7 @@ def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
     run_seed(tmp_path, seed)
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1500)
 def test_the_search_finds_connections_that_failed_handshakes_use_up(tmp_path, monkeypatch):
     """Without ``ClientPool``, each kind of request shares one client for good."""

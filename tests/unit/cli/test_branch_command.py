@@ -134,6 +134,7 @@ def test_the_list_of_a_rollback_says_what_those_milestones_are_kept_for(capsys):
     ]
 
 
+@pytest.mark.slow
 def test_a_cooldown_has_the_mixture_and_the_rate_in_effect_and_outlives_its_run(capsys):
     written = branch("--at 512 --cooldown 1280")
     assert "stages" not in written and written["training"]["cooldown_tokens"] == 1280
@@ -148,6 +149,7 @@ def test_a_cooldown_has_the_mixture_and_the_rate_in_effect_and_outlives_its_run(
     assert rates == sorted(rates, reverse=True) and rates[0] == pytest.approx(5e-4) and rates[-1] < 5e-5
 
 
+@pytest.mark.slow
 def test_weights_replace_those_of_the_stage_even_if_the_run_began_with_them():
     assert api.branch("main.toml", at=512, cooldown="0.64K", weights={"web": 1, "math": "50%"}) == Path(
         "anneal.toml"
@@ -371,6 +373,7 @@ def test_a_branch_that_began_with_release_1_1_0_keeps_its_order_and_held_out_tex
     assert len(events(Path("outputs/anneal/island-0"), "branch")) == 1
 
 
+@pytest.mark.slow
 def test_a_branch_first_reads_the_samples_that_its_run_has_left_in_an_epoch():
     Path("few.txt").write_text("\n\n".join(map("And the king had {} sons.".format, range(120))))
     sources = '[{ path = "few", prepare_from = "few.txt" }]'
@@ -394,6 +397,7 @@ def test_a_site_that_was_away_does_not_take_a_much_later_state_for_the_tokens_th
     branch("--at 1024 --cooldown 1K")
 
 
+@pytest.mark.slow
 def test_a_cooldown_within_the_runs_decay_begins_at_the_rate_there(capsys):
     decaying = MAIN.replace("decay_ratio = 0.0", "decay_ratio = 1.0, min_lr_factor = 0.1")
     Path("decay.toml").write_text(decaying)
@@ -452,6 +456,7 @@ def test_a_file_with_another_model_than_the_runs_is_refused(capsys):
     assert "model.dim was 32 and is 64" in printed(capsys) and not list(Path().glob("*anneal*"))
 
 
+@pytest.mark.slow
 def test_a_run_folder_gives_the_same_branch_in_as_short_a_file(capsys):
     def branched(run):
         branch("--step 16 --cooldown 1K", run)
@@ -536,6 +541,7 @@ def hand_written(origin, *changes):
     Path("anneal.toml").write_text(f"{text}checkpoint.initial_load_model_only = false\n{origin}\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_stages", [True, False])
 def test_validate_and_plan_give_a_hand_written_branch_the_shares_of_its_job(keeps_stages, capsys):
     stages = MAIN[MAIN.index("stages") : MAIN.index("data.sources")]
@@ -550,6 +556,7 @@ def test_validate_and_plan_give_a_hand_written_branch_the_shares_of_its_job(keep
     assert shares_read()["math"] == pytest.approx(planned["math"], abs=0.11 if keeps_stages else 0.03)
 
 
+@pytest.mark.slow
 def test_a_submitted_job_finds_its_origin_after_the_run_has_pruned_it(slurm):  # noqa: F811
     hand_written(
         'checkpoint.initial_load_path = "outputs/main/island-0/checkpoint/step-30"\ntransport.kind = "hub"'

@@ -75,7 +75,7 @@ def assert_shown(run: Path, given: Given, capsys) -> None:
             assert [json.loads(line)["tokens"] for line in lines] == rows
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("assignment", ["elastic", "shards"])
 def test_every_step_is_shown_through_a_larger_batch_and_a_resume(assignment, tmp_path, capsys):
     run = write_run(tmp_path / "run", assignment, STAGED)

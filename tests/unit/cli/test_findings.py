@@ -100,6 +100,7 @@ def test_every_command_prints_the_same_warnings_and_goes_on(faults, capsys):
     assert printed_findings(capsys) == expected
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("key", FATAL)
 def test_every_command_names_a_fatal_fault_and_those_that_lead_to_training_stop(key, capsys):
     resolved = written(FATAL[key])
@@ -290,6 +291,7 @@ def verdicts(monkeypatch, capsys):
     return of
 
 
+@pytest.mark.sample(4)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "write",

@@ -106,6 +106,7 @@ def test_each_site_gets_the_runs_settings_and_only_its_own_secret():
         assert "PRIVATE KEY" not in text and "a-secret" not in text and ("rclone" in text) == (island == 2)
 
 
+@pytest.mark.ci
 def test_the_commands_of_each_site_make_a_job_script(capsys):
     edit('"https://hub.example.org:29520"', '"https://hub.example.org:29520", "https://[2001:db8::1]"')
     edit("heartbeat_timeout_s = 60.0", "workers = 1\nworker_port = 29521")
@@ -137,6 +138,7 @@ def test_the_data_for_later_is_downloaded_after_the_chain_is_queued():
     assert later.endswith("--submit --only later") and typed(0)["data"][-1] == "later"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recipe", ["14b_decoupled", "14b_three_islands"])
 def test_a_large_recipe_needs_no_further_settings(recipe, capsys):
     assert dispatch(["init", recipe]) == hub(f"init {recipe}.toml") == 0
@@ -147,6 +149,7 @@ def test_a_large_recipe_needs_no_further_settings(recipe, capsys):
     assert [set(typed(island)) for island in range(3)] == [{"forward", "slurm"}] * 2 + [{"slurm"}]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "written, expanded",
     [("$SCRATCH/a b;c", "/at site/a b;c"), ("~/it's", "/site/home/it's"), ("-a", "./-a")],
@@ -182,6 +185,7 @@ def test_a_sites_setup_reaches_no_other_site():
         assert (b"ZERO_SECRET" in text, b"ONE_SECRET" in text) == (island == 0, island == 1)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "key, line",
     [
@@ -216,6 +220,7 @@ def test_the_shared_setup_reaches_only_the_sites_that_run_it():
     assert shared == [lines, None, lines]
 
 
+@pytest.mark.ci
 def test_a_second_init_updates_the_sites_and_keeps_credentials_and_revocations(capsys):
     assert hub("init run.toml") == hub("revoke run.toml 1") == 0
     before = contents()
@@ -250,6 +255,7 @@ def new_hub_folder(name):
     Path(name, f"{name}.toml").write_text(RUN.replace('kind = "hub"', names).replace('"own"', '"snellius"'))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_released", [False, True], ids=["new", "of 1.0.0"])
 def test_two_runs_share_a_sites_folder(is_released):
     new_hub_folder("first")
@@ -300,6 +306,7 @@ def test_the_files_go_where_the_runs_file_names_them():
     assert "island-0" not in Path("private/all.toml").read_text() and Path("private/ca.key").exists()
 
 
+@pytest.mark.ci
 def test_a_public_certificate_is_kept():
     assert hub("init other --host hub.example.org --name other --islands 1") == 0
     for name in ("hub.pem", "hub.key"):
@@ -353,6 +360,7 @@ def test_systemd_reads_the_unit_as_it_was_meant(tmp_path, monkeypatch):
     assert r'/a b%h\$\$HOME\"c\\/run.toml" --restart' in read
 
 
+@pytest.mark.ci
 def test_the_unit_gets_rclones_variables_from_a_private_file(monkeypatch, capsys):
     values = {
         "RCLONE_CONFIG_PASS": " a\"b'$c`d`\\n%h\nSECRET\\",
@@ -396,6 +404,7 @@ def test_port_443_without_the_privilege_gets_a_remedy():
     assert len(remedies) == 2 and remedies[0].startswith("warning: hub.bind") and "UserError" in remedies[1]
 
 
+@pytest.mark.ci
 @pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed (.ci/run installs it)")
 @pytest.mark.parametrize("place", ["inside", "outside", "behind a link"])
 def test_the_backup_follows_the_milestones_and_deletes_nothing_else(place, tmp_path_factory):
@@ -445,6 +454,7 @@ def test_the_backup_includes_rclones_configuration(tmp_path_factory, monkeypatch
     assert hub("init run.toml") == 0 and str(file) in Path("diloco-backup.sh").read_text()
 
 
+@pytest.mark.sample(7)
 @pytest.mark.parametrize(
     "old, new, words, message",
     [
@@ -468,6 +478,7 @@ def test_a_mistake_writes_nothing(old, new, words, message, capsys):
     assert contents().keys() - {".lock"} == before.keys()
 
 
+@pytest.mark.ci
 def test_another_runs_file_does_not_replace_the_sites_folders(capsys):
     assert hub("init run.toml") == 0
     Path("anneal.toml").write_text(RUN)

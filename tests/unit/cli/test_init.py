@@ -21,6 +21,7 @@ def empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda path: path.stem)
 def test_every_recipe_is_written_with_its_settings_and_a_local_command(recipe, capsys, monkeypatch):
     monkeypatch.setattr("torchtitan_diloco.workflows.init.has_torchft", lambda: True)

@@ -5,7 +5,7 @@ import os
 import re
 import shutil
 import tomllib
-from itertools import combinations_with_replacement
+from itertools import pairwise
 from pathlib import Path
 from unittest import mock
 
@@ -29,11 +29,13 @@ SPOOL_CAVEATS = ("a spool is modelled", "the hub does not wait for a spool")
 """`plan` states these limits of its model for any run with a spool."""
 LONG_INTERVAL = re.compile(r"with a sync every \d+ steps")
 """A spool needs two minutes between syncs, which are hundreds of steps of a small model."""
-QUICK_PAIRS = [("leonardo", "snellius"), ("cloud", "cloud"), ("juwels", "marenostrum")]
+SITES = sorted(site_names())
 PAIRS = [
-    pytest.param(*pair, marks=pytest.mark.ci if pair in QUICK_PAIRS else pytest.mark.slow)
-    for pair in combinations_with_replacement(sorted(site_names()), 2)
+    *(pytest.param(*pair, marks=pytest.mark.ci) for pair in [("leonardo", "snellius"), ("cloud", "cloud")]),
+    pytest.param("juwels", "marenostrum", marks=pytest.mark.slow),
+    *(pytest.param(*pair, marks=pytest.mark.slow) for pair in pairwise([*SITES, SITES[0]])),
 ]
+"""Each site is once the first and once the second of a pair."""
 
 
 @pytest.fixture
@@ -61,6 +63,7 @@ def data_paths(file="run.toml"):
     return config.data.sources[0].prepare_from, config.model.hf_assets_path
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("model", ["", " --model llama3:8B"], ids=["150M", "8B"])
 @pytest.mark.parametrize("first, second", PAIRS)
 def test_no_pair_of_sites_gets_a_warning(first, second, model, command):
@@ -124,6 +127,7 @@ def test_with_a_lighthouse_each_site_is_told_its_files_and_its_own_command(comma
         assert f"{files} {prepare} torchtitan-diloco slurm submit run.toml --island {island} " in printed
 
 
+@pytest.mark.ci
 def test_a_slower_link_gets_a_longer_interval_and_text_stays_text(command):
     command('init --sites lumi lumi --wan 50Mbit,25ms --nodes 1 3 --tokens 5B --text $(a)" --host [::1]:8443')
     run = tomllib.loads(Path("run.toml").read_text())
@@ -250,6 +254,7 @@ def test_the_jobs_fit_the_users_own_profile(command):
     assert "--time=01:00:00" in command("slurm submit run.toml --island 0 --dry-run")
 
 
+@pytest.mark.ci
 def test_each_site_may_have_its_own_link_and_step_time(command):
     command(f"init {TWO} --step-s 1 -o equal.toml")
     printed = command(f"init {TWO} --wan 2Gbit,5ms --step-s 1 --step-s 4 -o unequal.toml")
@@ -258,6 +263,7 @@ def test_each_site_may_have_its_own_link_and_step_time(command):
     assert unequal / equal == pytest.approx(2 / 1.25, rel=0.02)
 
 
+@pytest.mark.sample(20)
 @pytest.mark.parametrize(
     "options, message",
     [

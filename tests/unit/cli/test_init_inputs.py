@@ -92,6 +92,7 @@ def test_a_short_text_gets_its_own_tokenizer_and_about_three_epochs(text):
     assert api.init("run.toml", text="notes.txt") == Path("run.toml"), "the same tokenizer is trained again"
 
 
+@pytest.mark.sample(10)
 @pytest.mark.ci
 @pytest.mark.parametrize("recipe", SMALL_RECIPES)
 def test_every_small_recipe_keeps_its_method(recipe):

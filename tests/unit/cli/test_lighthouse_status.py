@@ -84,6 +84,7 @@ def test_check_reports_a_site_without_data_until_the_run_has_finished(command):
     assert command("status run.toml --check", ended, Mark(1, 5, standing=200, ended=3.0)) == ""
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "left_for, hours, verdict",
     [
@@ -131,6 +132,7 @@ def test_the_heartbeats_tell_a_killed_site_from_one_that_has_not_marked_for_long
         server.shutdown()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("tokens, verdict", [(9000, "finished, 100%"), (100, "needs attention (site_gone)")])
 def test_the_hosts_own_site_needs_no_job_once_another_has_finished_the_run(command, tokens, verdict):
     log = EventLog(0, 3, time.time() - HOUR).start(method="diloco", jobs_left=0).join().train(10)

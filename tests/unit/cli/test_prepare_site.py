@@ -110,6 +110,7 @@ def test_a_job_at_another_site_makes_the_same_corpora(command, hub, monkeypatch)
     assert parts("data/web") == [0, 3, 4]
 
 
+@pytest.mark.ci
 def test_a_damaged_download_is_repeated_and_a_wider_share_fetches_only_its_new_files(command, hub):
     hub.damaged = {"notes.jsonl"}
     assert "notes.jsonl differs" in command("data prepare run.toml --island 0", code=2)
@@ -120,6 +121,8 @@ def test_a_damaged_download_is_repeated_and_a_wider_share_fetches_only_its_new_f
     assert set(downloads(hub.root)) == files_of("0-74") - files_of("0-49") | {"org/web/notes.jsonl"}
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "old, new, named",
     [
@@ -138,6 +141,7 @@ def test_a_change_of_the_file_is_never_ignored(command, hub, old, new, named):
         open_sources(island(0))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["0.jsonl", "new.jsonl"])
 def test_a_changed_folder_of_a_divided_source_stops_only_a_new_run(command, hub, monkeypatch, caplog, name):
     command("data prepare run.toml --island 0")
@@ -175,6 +179,7 @@ def test_a_folder_of_whole_files_is_divided_whatever_their_types(command, hub):
     assert sum(map(len, load_division("data/code").parts)) == 5
 
 
+@pytest.mark.ci
 def test_whole_files_of_a_dataset_are_divided_whatever_their_types(command, hub):
     (hub.root / "org/web/train/4.jsonl").rename(hub.root / "org/web/train/4.py")
     edit("weight = 3", 'format = "file"')
@@ -182,6 +187,7 @@ def test_whole_files_of_a_dataset_are_divided_whatever_their_types(command, hub)
     assert len(load_division("data/web").files) == 5
 
 
+@pytest.mark.ci
 def test_init_pins_the_dataset_and_divides_the_texts_of_several_files(command, hub):
     texts = "--text hf://datasets/org/web/train --text code --text $HOME/notes.jsonl --weights 3,1,0.5"
     keys = "--text-key text --text-key content --text-key text"
@@ -198,6 +204,7 @@ def test_init_pins_the_dataset_and_divides_the_texts_of_several_files(command, h
     assert sources[1]["text_key"] == "content"
 
 
+@pytest.mark.ci
 def test_the_refusal_of_another_corpus_names_it_and_what_differs(command, hub):
     def settings():
         command("data prepare run.toml --island 0")
@@ -214,6 +221,7 @@ def test_the_refusal_of_another_corpus_names_it_and_what_differs(command, hub):
     assert differing_values(mine, mine | {CORPUS_FACTS: {}}, ()) == {}
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     "old, new, options, message",
     [

@@ -48,6 +48,7 @@ def options_of(line: str) -> Any:
     return parse(line.split())[0]
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("command, argument, spelling", RESPELLED)
 def test_another_spelling_means_the_same_and_must_agree(
     command: str, argument: Argument, spelling: str, capsys: pytest.CaptureFixture[str]

@@ -124,6 +124,7 @@ def add_a_table():
     Path("run.toml").write_text(Path("run.toml").read_text() + THIRD)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key, value, message", FIXED_BY_A_CHECKPOINT)
 def test_a_checkpoint_refuses_an_edit_without_the_hub(command, key, value, message):
     lose_the_hub()
@@ -260,6 +261,7 @@ def test_a_hub_that_is_silent_or_refuses_the_token_stops_no_site(command, monkey
         assert "was not compared with the hub's run" in command(SUBMIT)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"own": 1, "terms": {"settings": 1}}', b"\xff\xfe{"])
 @pytest.mark.parametrize("name", ["outer.json", "model_record.json", "complete.json", "state.json"])
 def test_a_file_that_cannot_be_read_stops_no_site(command, name, content):

@@ -71,6 +71,7 @@ def test_the_table_has_the_mean_and_range_of_each_point(launcher, capsys):
     assert "warning" not in output
 
 
+@pytest.mark.ci
 def test_an_extended_sweep_trains_only_new_settings(launcher):
     run(f"--grid {RATES}=0.5,1 --seeds 1")
     launcher.take()
@@ -78,6 +79,7 @@ def test_an_extended_sweep_trains_only_new_settings(launcher):
     assert launcher.take() == [(2, 1), (0.5, 2), (1, 2), (2, 2)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "change", ["--optimizer.lr 1e-3", "--ranks 2", "--training.steps 900", "in the file"]
 )
@@ -104,6 +106,8 @@ def own_files(monkeypatch):
     return "--seeds 1 --checkpoint.initial_load_path weights"
 
 
+@pytest.mark.ci
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "file, text, is_reused",
     [
@@ -161,6 +165,7 @@ def test_a_changed_corpus_is_refused(launcher):
     assert len(launcher.configs) == 1
 
 
+@pytest.mark.ci
 def test_failed_and_diverged_runs_stay_in_the_table_and_only_failed_ones_are_repeated(launcher, capsys):
     def refuse(config, edges):
         raise UserError("island 0: out of memory")
@@ -181,6 +186,7 @@ def test_failed_and_diverged_runs_stay_in_the_table_and_only_failed_ones_are_rep
     assert launcher.take() == [(2, 1), (2, 2)]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("checkpoints", [True, False])
 def test_a_stopped_run_resumes_from_its_checkpoints_or_starts_over(launcher, checkpoints):
     def stop(config, edges):
@@ -198,6 +204,7 @@ def test_a_stopped_run_resumes_from_its_checkpoints_or_starts_over(launcher, che
     assert launcher.found_folder == [False, False, checkpoints, False]
 
 
+@pytest.mark.ci
 def test_a_run_that_was_stopped_before_its_final_validation_is_not_ranked_and_starts_over(launcher, capsys):
     def stop_in_the_last_step(config, edges):
         write_run(config, 0.5, last_step=2)
@@ -220,6 +227,7 @@ def test_checkpoints_of_finished_runs_are_deleted_unless_wanted(keep):
     assert bool(list(FOLDER.glob("runs/*/island-0/checkpoint"))) == keep
 
 
+@pytest.mark.ci
 def test_unequal_tokens_and_each_arms_best_point_on_an_edge_are_reported(capsys):
     Path("arms.toml").write_text(
         f"[large]\ntraining.local_batch_size = 2\ngrid.{RATES} = [2, 3]\n"
@@ -248,6 +256,7 @@ def test_a_second_sweep_cannot_touch_the_runs_of_the_first(launcher):
     assert not launcher.configs
 
 
+@pytest.mark.ci
 def test_the_documented_commands_list_their_points_and_write_nothing(launcher, capsys):
     page = [block for _, block in blocks("guides/evaluation.md")]
     Path("arms.toml").write_text(next(block for block in page if block.startswith("# arms.toml")))
@@ -260,6 +269,7 @@ def test_the_documented_commands_list_their_points_and_write_nothing(launcher, c
     assert not launcher.configs and not Path("outputs").exists()
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     ("arguments", "arms", "message"),
     [

@@ -21,6 +21,7 @@ def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
     return recorded(request.param, "values")
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", formats_0_3.READERS)
 def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
     assert values[name]
@@ -31,6 +32,7 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
     assert_contains(plain(formats_0_3.READERS[name]()), values[name])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["resume_leased", "resume_sparse"])
 def test_a_stored_run_resumes_with_the_same_losses(name: str, values: Any) -> None:
     assert_contains(plain(getattr(formats_0_3, name)()), values[name], TRAINING_TOLERANCE)

@@ -28,6 +28,7 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
     assert_contains(plain(formats_0_4.READERS[name]()), values[name])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", formats_0_4.RESUMES)
 def test_a_stored_run_resumes_with_the_same_losses_and_rates(name: str, values: Any) -> None:
     result = plain(formats_0_4.RESUMES[name]())

@@ -84,6 +84,8 @@ def changes(file: Path, *, has_begun: bool) -> list[str]:
     return [key for key in changed if not key.endswith((".bos", ".format"))]
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.usefixtures("tokenizers_by_path")
 @pytest.mark.parametrize("release", FROZEN)
 def test_a_begun_run_resumes_with_todays_recipe(release: str) -> None:
@@ -91,6 +93,7 @@ def test_a_begun_run_resumes_with_todays_recipe(release: str) -> None:
     assert {name: keys for name, keys in changed.items() if keys} == {}
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("tokenizers_by_path")
 def test_a_new_run_of_a_papers_recipe_has_the_same_settings_as_in_0_9() -> None:
     changed = [file.stem for file in unpack("b2b770fb") if changes(file, has_begun=False)]

@@ -24,6 +24,7 @@ DIGESTS = {
 """Flags -> the digest that 0.9.0 gives the run of seed 1."""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("flags", DIGESTS)
 def test_a_sweep_keeps_its_runs_and_gives_new_ones_the_same_defaults(
     flags: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

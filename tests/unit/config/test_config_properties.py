@@ -37,7 +37,7 @@ def without_auto(config: RunConfig) -> RunConfig:
     return config
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @LENIENT
 @given(config=configs())
 def test_written_and_loaded_is_the_same(config: RunConfig, tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -57,6 +57,7 @@ def test_written_and_loaded_is_the_same(config: RunConfig, tmp_path_factory: pyt
     assert load_config(file).config == without_auto(config)
 
 
+@pytest.mark.sample(40)
 @pytest.mark.ci
 @pytest.mark.parametrize("key", sorted(k for k, kind in keys().items() if len(kind.choices) != 1))
 def test_every_key_is_written_and_loaded(key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,6 +86,7 @@ def load_config_unruled(tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPat
     return load_config(file).config
 
 
+@pytest.mark.ci
 @LENIENT
 @given(
     section=st.sampled_from([*sections(), "", "trainign"]),
@@ -116,6 +118,7 @@ def test_any_key_with_any_value_is_loaded_or_refused(
         assert isinstance(value, dict) or f"{key} at {file}:" in resolved.notes[0]
 
 
+@pytest.mark.ci
 @LENIENT
 @given(
     key=st.sampled_from(sorted(keys())),
@@ -136,6 +139,7 @@ def test_any_command_line_value_is_taken_or_refused(
         assert get(resolved.config, key) == text
 
 
+@pytest.mark.ci
 @LENIENT
 @given(
     argv=st.lists(
@@ -154,6 +158,7 @@ def test_any_command_line_is_taken_or_refused(
     assert (resolved is None) == bool(problems)
 
 
+@pytest.mark.ci
 @LENIENT
 @given(text=st.text(st.sampled_from("[]{}=.,#\"' \n\\abtraining1-"), max_size=60))
 def test_any_text_is_loaded_or_refused(text: str, tmp_path_factory: pytest.TempPathFactory) -> None:

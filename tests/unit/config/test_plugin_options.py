@@ -80,6 +80,7 @@ def test_islands_agree_on_an_optimizers_options_even_at_their_defaults():
     assert not any("options" in key for key in agreement(plain)) and "options" not in to_toml(plain)
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -113,6 +114,7 @@ def test_validate_reports_one_mistake_with_its_remedy(flags, message, capsys):
     assert message in line
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     ("source", "message"),
     [
@@ -145,6 +147,7 @@ def test_an_option_outside_its_table_in_a_file_is_suggested(load):
     ]
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("setting", sorted(EXTENSIBLE))
 def test_an_unknown_name_lists_the_installed_plugins(install, load, setting):
     install(setting, "carrier", "")
@@ -179,6 +182,7 @@ def test_traits_decide_what_a_plugin_transport_accepts(install, load):
         load(ISLANDS, f"--transport.kind bare {demanding}")
 
 
+@pytest.mark.ci
 def test_readers_of_a_finished_run_need_no_plugins(load):
     text = (
         ISLANDS.replace("tunnel", "absent")
@@ -189,6 +193,7 @@ def test_readers_of_a_finished_run_need_no_plugins(load):
         load(text)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "line", ["rollback {} --list", "export {} -o out --format hf", "eval {}", "status {}"]
 )

@@ -35,6 +35,7 @@ def test_the_text_holds_all_chapters_and_verses(text: str) -> None:
     assert documents[-1].endswith("\nThe grace of our Lord Jesus Christ be with you all. Amen.")
 
 
+@pytest.mark.ci
 def test_the_tokenizer_is_rebuilt_from_the_text_exactly(text: str, build_assets) -> None:
     shipped = json.loads((assets.resolve("bundled:bpe2048") / "tokenizer.json").read_text())
     rebuilt = json.loads(build_assets.train_tokenizer(text).to_str())

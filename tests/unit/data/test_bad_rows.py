@@ -57,6 +57,7 @@ def test_a_truncated_archive_is_not_a_bad_row(tmp_path: Path, name: str) -> None
         read(tmp_path / name, gzip.compress(b"text\n" + (b"x" * 999 + b"\n") * 300)[:-20])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("in_parts", [False, True])
 def test_the_limit_covers_all_files_and_parts(tmp_path: Path, monkeypatch, capsys, in_parts: bool) -> None:
     def prepare(name: str, limit: int) -> tuple[int, list[int]]:

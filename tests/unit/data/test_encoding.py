@@ -41,6 +41,7 @@ def test_one_long_line_is_read_in_pieces(tmp_path: Path) -> None:
         assert max(map(len, reader.pieces())) <= 2 * parsers.PIECE_CHARACTERS
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("workers", [False, True])
 def test_pieces_give_the_same_corpus(
     text: str, workers: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -103,6 +103,8 @@ def test_validating_on_training_data_gets_a_warning(tmp_path, monkeypatch) -> No
     assert not warns(sources, "data.held_out = 0.1")
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("limit, sizes", [(1, [1, 1]), (6, [3, 3]), (20, [16, 4]), (9999, [5000, 4])])
 def test_every_source_has_an_equal_part_of_a_sample_if_it_can(limit: int, sizes: list[int]) -> None:
     parts = Numbers(range(5000)), Numbers(range(5000, 5004))

@@ -33,6 +33,7 @@ FOLDERS = {
 }
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("template", ["$A", f"{BOS} $A", f"$A {EOS}", f"{BOS} $A {EOS}"])
 @pytest.mark.parametrize("name", FOLDERS)
 def test_documents_get_the_ids_of_trainings_tokenizer(tmp_path, name, template):

@@ -58,6 +58,7 @@ def test_chunks_hold_every_document_once_and_in_order(tmp_path: Path, kind: str,
     assert sum(chunk.bytes for chunk in found) == pytest.approx(file.stat().st_size, abs=len(found))
 
 
+@pytest.mark.ci
 def test_workers_make_the_same_corpus_from_every_format(
     tokenizer_dir: Path, tmp_path: Path, small_chunks: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

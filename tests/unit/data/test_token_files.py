@@ -47,6 +47,7 @@ def windows(documents, seq_len):
     )
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("width", [2, 4])
 @pytest.mark.parametrize("kind", SUFFIXES)
 def test_files_are_read_as_one_stream_of_documents(tmp_path, opened, kind, width):

@@ -92,12 +92,14 @@ def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
         yield download
 
 
+@pytest.mark.ci
 def test_a_transient_error_does_not_end_a_download_that_outlasts_the_timeout(download: Download) -> None:
     download.fault = lambda number: Response(status_code=503) if number in (8, 9) else None
     assert [heal.bytes for heal in download.join().heals] == [4000]
     assert download.requests == 10
 
 
+@pytest.mark.ci
 def test_a_download_without_progress_times_out(download: Download) -> None:
     download.fault = lambda number: Response(status_code=503) if number > 5 else None
     with pytest.raises(Resumable, match="503"):
@@ -121,6 +123,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sample(6)
 @pytest.mark.ci
 @pytest.mark.parametrize("fault", FAULTS)
 @gc_disabled()
@@ -154,6 +157,7 @@ def test_a_request_and_its_body_are_freed_with_the_response() -> None:
     assert request() is None
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("count", [2, 3])
 @pytest.mark.torchft
 def test_no_initial_member_is_late_over_gloo(lighthouse: LighthouseConfig, count: int) -> None:

@@ -66,6 +66,7 @@ def test_a_seed_far_from_the_mean_is_interpolated_between_its_own_lengths(tmp_pa
     assert ratio.seeds == pytest.approx([1.0, 1.9, 2.4], rel=0.02)
 
 
+@pytest.mark.ci
 def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     path = tmp_path / "runs.jsonl"
     trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [arms.MUON_FLEET]))
@@ -139,6 +140,7 @@ def test_the_link_and_the_speeds_are_those_that_plan_predicts_for_the_recipe():
     assert slowdowns == pytest.approx(arms.RECIPE_SPEEDS, rel=0.01)
 
 
+@pytest.mark.slow
 def test_the_docs_hold_the_tables_of_the_published_results():
     published = Comparison(Results(PUBLISHED, {}))
     page = (REPO / "docs/measurements.md").read_text()

@@ -29,6 +29,7 @@ def deltas_from(anchors, round_):
     return anchors - local
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "mix1, mix2, subset",
@@ -53,6 +54,7 @@ def test_every_combination_matches_the_reference(mix1, mix2, subset, monkeypatch
     assert len({one.events("round")[-1]["digest"] for one in islands}) == 1
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mix1", KINDS)
 def test_global_mix2_is_diloco(mix1):
     islands = run_all(islands_of(config_of(4, mix1=mix1, mix2="global"), 4 * H))
@@ -90,6 +92,7 @@ def test_pairs_are_mutual_and_islands_sit_out_in_turn():
     assert [counts[i,] for i in islands] == [10] * 5 and len(counts) == 15
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mix1, share", [("global", 0.3), ("pair", 0.7)])
 def test_a_codec_encodes_only_differences(mix1, share):
     def run(codec):

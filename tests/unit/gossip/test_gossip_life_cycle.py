@@ -116,6 +116,7 @@ def test_a_finished_island_serves_the_final_state():
     assert agree([finished[0], *run_all([server, late])]) and not late.before
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("stop", [1, 2 * H, 2 * H + 1])
 def test_a_resumed_run_is_bit_exact(stop):

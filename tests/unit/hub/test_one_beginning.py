@@ -28,6 +28,7 @@ def after(fleet, seconds, job):
     return job()
 
 
+@pytest.mark.ci
 def test_a_site_without_the_weights_does_not_start_the_run_after_its_timeout(fleet):
     for site in fleet.sites:
         site.weights_at = (1,)

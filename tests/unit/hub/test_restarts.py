@@ -101,6 +101,7 @@ def test_a_command_that_cannot_be_started_is_a_failed_start(supervise, caplog):
     assert "cannot be started" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "freeze, message",

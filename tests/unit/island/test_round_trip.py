@@ -27,6 +27,7 @@ def alone(tmp_path_factory):
     return facts
 
 
+@pytest.mark.sample(3)
 @pytest.mark.ci
 @pytest.mark.parametrize("variant", layouts.VARIANTS)
 def test_scattered_values_come_back_bit_for_bit(variant, alone):
@@ -36,6 +37,7 @@ def test_scattered_values_come_back_bit_for_bit(variant, alone):
     assert facts["random_logits"] != facts["logits"]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("variant", layouts.VARIANTS)
 def test_each_fragment_is_scattered_and_mixed_by_itself_rows_of_cut_tensors_included(variant, alone):
     facts = alone(variant)

@@ -3,6 +3,7 @@
 import shutil
 from pathlib import Path
 
+import pytest
 import torch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
@@ -62,6 +63,7 @@ def test_any_view_is_staged() -> None:
                 assert torch.equal(local_shard(copy), local_shard(view))
 
 
+@pytest.mark.ci
 def test_an_asynchronous_save_of_one_kv_head_resumes_exactly(tmp_path: Path) -> None:
     run = held_out_run.write_run(tmp_path / "run", semi_sync='method = "none"')
     options = ["--model.dim=32", "--model.n_heads=2", "--model.n_kv_heads=1", "--checkpoint.async_mode=async"]

@@ -65,6 +65,7 @@ ADAM = partial(torch.optim.AdamW, lr=1e-2)
 OPTIMIZERS = {"Adam": ADAM, "momentum": partial(torch.optim.SGD, lr=1e-3, momentum=0.95)}
 
 
+@pytest.mark.sample(10)
 @pytest.mark.ci
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("outer_lr", [0.05, 1.0])

@@ -53,6 +53,7 @@ def validate(log, *losses, **fields):
     return log
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("noise", [0.02, 0.08])
 @pytest.mark.parametrize("seed", [0, *slow(1, 2, 3)])
 def test_noisy_losses_of_a_healthy_run_raise_nothing(seed, noise):

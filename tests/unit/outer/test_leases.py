@@ -161,6 +161,7 @@ def steady_table(islands, shards, slots=60):
     return table
 
 
+@pytest.mark.ci
 def test_the_table_grows_with_the_islands_and_not_with_the_shards():
     size = lambda islands, shards: len(json.dumps(steady_table(islands, shards).description))
     assert size(64, 4096) < 1.3 * size(64, 64) < 64 * 500

@@ -79,6 +79,7 @@ def test_an_island_that_learns_of_the_end_while_it_stops_saves_the_final_model(
     assert site.done and [weight.tolist() for weight in site.learner.model] == anchors
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", MODES)
 def test_the_run_ends_when_the_budget_is_merged_whatever_its_steps(network, tmp_path, mode):
     fleet = fleet_of(network, tmp_path, mode)

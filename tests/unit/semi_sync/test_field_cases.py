@@ -252,6 +252,7 @@ def read_founding(folder: Path, sends: dict) -> list[np.ndarray]:
     return [flatten({name: founding[name] for name in parts[f]}) for f in sorted(parts)]
 
 
+@pytest.mark.ci
 def test_any_number_of_fragments_up_to_h_and_any_overlap_below_h_runs(tmp_path):
     for h in range(1, 5):
         for fragments in range(1, h + 1):

@@ -40,6 +40,7 @@ def assert_put_aside(loser: Learner, lost: OuterState) -> None:
     assert event_schema.problems([event]) == []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "durable, each, wins",
@@ -81,6 +82,7 @@ def test_b_continues_from_slot_900_while_a_which_was_further_is_away(
     assert last["committed"] and last["participants"] == [0, 1]
 
 
+@pytest.mark.sample(5)
 @pytest.mark.ci
 @pytest.mark.parametrize("fragments", [1, 2])
 @pytest.mark.parametrize("apart", [(3, 3), (3, 5), (5, 3)], ids=str)
@@ -116,6 +118,7 @@ def test_after_a_partition_the_history_with_more_tokens_continues_and_the_other_
     assert a.events("round")[-1]["participants"] == [0, 1]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_an_island_that_was_cut_off_and_got_further_alone_comes_down_to_the_others_slot(

@@ -32,6 +32,7 @@ CASES = [
 ]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("config", CASES, ids=lambda c: f"{c.num_islands}-{c.fragments}-{c.overlap}")
 def test_one_island_is_asked_and_all_change_at_the_same_slot(config: SemiSyncConfig, tmp_path: Path) -> None:
     run = AmendedRun(tmp_path, config)

@@ -38,6 +38,8 @@ def averaging(**periods):
     )
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("count", [1, 2, 5])
 def test_islands_agree_and_report_consensus(count, tmp_path):
     islands = Run(all_features(count), tmp_path).train()
@@ -49,6 +51,8 @@ def test_islands_agree_and_report_consensus(count, tmp_path):
         assert all((report["cosine"] is None) == (count == 1) for report in reports)
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("stop", [8, 9], ids=["slot pending", "between slots"])
 def test_stop_and_resume_is_bit_exact(stop, tmp_path):
     first, second = Run(all_features(), tmp_path), Run(all_features(), tmp_path)
@@ -81,6 +85,7 @@ def test_moments_are_averaged_on_their_own_periods_and_given_to_a_joiner(tmp_pat
     torch.testing.assert_close(joiner.optimizer.state_dict()["state"], a.optimizer.state_dict()["state"])
 
 
+@pytest.mark.ci
 def test_a_joiner_continues_with_the_outer_optimizer_state(tmp_path):
     run = Run(all_features(), tmp_path)
     run.train(9).append(run.island(2))

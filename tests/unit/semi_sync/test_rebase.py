@@ -167,6 +167,7 @@ def test_a_stop_after_a_slot_has_committed_loses_no_step(fleet_of, overlap, save
     assert stored_snapshots(fleet.sites[0]) == []
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("stops", [(11.5, 11.5), (12.5, 10.5), *slow((13.5, 13.5))], ids=str)
 def test_an_island_that_returns_late_keeps_its_steps_only_if_the_hub_waits(fleet_of, stops, waits):
@@ -346,6 +347,7 @@ class Poisoned(Scripted):
         return super().train(step)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("overlap", [*slow(3), 7])
 @pytest.mark.parametrize(
     ("learner", "cause"),

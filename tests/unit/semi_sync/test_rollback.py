@@ -103,6 +103,7 @@ def run(request, tmp_path, monkeypatch):
 WAYS = pytest.mark.parametrize("way", [Run.at_hub, pytest.param(Run.by_request, marks=pytest.mark.slow)])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("way", [Run.at_hub, Run.by_request])
 def test_training_islands_follow_without_a_restart(run, way):
     run.clock.at(60, partial(way, run, 24))
@@ -144,6 +145,7 @@ def test_skipped_samples_are_lost_and_none_is_read_twice(run, way):
     assert samples.consumed + samples.lost == sum(run.state.positions.values())
 
 
+@pytest.mark.ci
 @WAYS
 def test_a_queued_island_with_more_tokens_follows_and_its_stopped_deltas_are_dropped(run, way):
     def queued():
@@ -157,6 +159,7 @@ def test_a_queued_island_with_more_tokens_follows_and_its_stopped_deltas_are_dro
     assert list((run.folder / "island-1" / "forks").iterdir())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("apply", ["overwrite", "rebase"])
 def test_a_rollback_to_a_stop_with_a_landed_slot_blames_no_stop(apply, tmp_path, monkeypatch):
     with virtual_network() as network:
@@ -175,6 +178,7 @@ def test_a_rollback_to_a_stop_with_a_landed_slot_blames_no_stop(apply, tmp_path,
             assert set(row["tokens_lost_by_cause"]) - {"overwrite"} == {"rollback"}
 
 
+@pytest.mark.ci
 def test_the_discarded_history_loses_at_a_hub_that_has_lost_its_folder(run):
     run.clock.at(75, partial(run.at_hub, 16))
     run.fleet.run(partial(run.sites[0].run_job, 95), partial(run.sites[1].run_job, 70))
@@ -189,6 +193,7 @@ def test_the_discarded_history_loses_at_a_hub_that_has_lost_its_folder(run):
     run.check()
 
 
+@pytest.mark.ci
 @WAYS
 def test_a_finished_run_is_trained_again(run, way):
     run.fleet.run()

@@ -256,6 +256,7 @@ def test_a_stage_changes_only_what_it_lists_also_after_amend(tmp_path: Path) -> 
     assert island.events("stages")[-1]["stages"][1]["weights"] == {"b": 1, "c": 1}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("amendment", [{}, {WEIGHTS: [1, 9]}, {TOKENS: 4000}])
 def test_a_cap_holds_through_a_stage_and_an_amendment(tmp_path: Path, amendment: dict[str, Any]) -> None:
     island = Island(tmp_path, [Stage(200, {"b": 1.0}, keeps_others=True)], cap=69)

@@ -60,6 +60,7 @@ def fleet_of(tmp_path):
         yield make
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("high", [range(49, 53), range(45, 53)], ids=["short", "long"])
 def test_islands_that_withhold_at_the_end_of_a_token_budget_finish(fleet_of, method, high):
@@ -73,6 +74,8 @@ def test_a_withholding_island_finishes_a_token_budget_after_its_peer_has_left(fl
     assert fleet.run(stays.run_job, lambda: leaves.run_job(47.5), limit_s=500) == ["done", "walltime"]
 
 
+@pytest.mark.ci
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("stop_s", [19.5, 20.5, 21.5, 100.0])
 def test_progress_that_awaits_a_verdict_is_not_lost(fleet_of, tmp_path, method, stop_s):
@@ -83,6 +86,7 @@ def test_progress_that_awaits_a_verdict_is_not_lost(fleet_of, tmp_path, method, 
     assert not fleet.check_accounts()["rejected"]
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("every", [4, 8])
 @pytest.mark.parametrize("jump, stop_s", [(22, 100.0), (24, 100.0), (24, 26.5), (24, 28.5)])
 @pytest.mark.parametrize("peers", [0, 1])
@@ -98,6 +102,7 @@ def test_a_slot_that_reassigns_shards_waits_for_the_verdict(fleet_of, tmp_path, 
     assert audit_run([tmp_path]).problems == []
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("jump", [20, 22, 24])
 def test_progress_that_awaits_a_verdict_at_the_end_of_the_run_is_merged(fleet_of, method, jump):
@@ -118,6 +123,7 @@ def test_the_final_slots_of_a_probation_load_the_anchors_once(fleet_of, monkeypa
     assert fleet.run() == ["done"] and steps.count(32) == 1
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("fragments, overlap, every", [(1, 0, 2), (1, 0, 8), (1, 3, 8), (2, 0, 4), (2, 1, 4)])
 @pytest.mark.parametrize("jump", [15, 16, 23, 24])
 @pytest.mark.parametrize("peers", [0, 1])
@@ -163,6 +169,8 @@ def lost_ranges(folder):
     return [each for row in report.epochs for each in row.ranges if each.stream == "toy/0"]
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("save_every", [16, 1000])
 def test_a_restart_rereads_rejected_samples_from_the_checkpoint_or_earlier(
@@ -184,6 +192,7 @@ def test_a_restart_rereads_rejected_samples_from_the_checkpoint_or_earlier(
     assert not all(any(each.begin <= at < each.end for each in lost) for at in range(16, saved + 1))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("method, fragments", [("diloco", 1), ("diloco", 2), ("decoupled", 2)])
 def test_a_lone_rejected_island_saves_and_the_audit_names_the_guard(fleet_of, tmp_path, method, fragments):
     learner = Scripted(0, range(17, 200), fragments=fragments)
@@ -198,6 +207,7 @@ def test_a_lone_rejected_island_saves_and_the_audit_names_the_guard(fleet_of, tm
     assert bool(lost) == (method == "diloco"), "a decoupled island reads the rejected samples again"
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("stop_s", [21.5, 100.0])
 def test_a_spike_that_passes_loses_nothing(fleet_of, tmp_path, method, stop_s):
@@ -209,7 +219,7 @@ def test_a_spike_that_passes_loses_nothing(fleet_of, tmp_path, method, stop_s):
     assert site.done and not fleet.check_accounts().total()
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("faulty", [0, 1], ids=["the fast site", "the slow site"])
 @pytest.mark.parametrize("lasts", [False, True])
 def test_twenty_fragments_wait_out_a_spike_and_keep_out_lasting_damage(fleet_of, tmp_path, faulty, lasts):
@@ -280,6 +290,8 @@ def test_a_run_that_ends_in_a_probation_ends_with_the_anchors(fleet_of, tmp_path
     assert audit_run([tmp_path]).problems == []
 
 
+@pytest.mark.ci
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("slowdown", [1.0, 3.0, 9.0])
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_a_probation_piles_up_no_progress_and_allows_a_usual_gap(

@@ -51,6 +51,7 @@ def test_the_shortest_job_is_that_of_plan_and_outlasts_two_rejoins(submit, capsy
     assert submit("--slurm.time=30:00", "--slurm.min_nodes=4")["--time-min"] == "30:00"
 
 
+@pytest.mark.ci
 def test_only_backfill_makes_min_nodes_a_range(submit):
     fewer = ("--slurm.min_nodes=3", "--training.local_batch_size=1", "--training.global_batch_size=32")
     found = submit(*fewer)
@@ -65,6 +66,7 @@ def test_the_warning_leaves_the_shortest_job_time_to_train(submit):
     assert submit("--slurm.time_min=8:00")["--signal"] == "B:USR1@120"
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "settings, error",
     [

@@ -106,6 +106,8 @@ def test_of_a_chain_that_is_too_long_what_slurm_takes_is_kept(
     assert (code, said) == (2, "error: sbatch failed: QOSMaxSubmitJobPerUserLimit\n")
 
 
+@pytest.mark.ci
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "site, settings, said",
     [
@@ -187,6 +189,7 @@ def test_wrong_usage_is_refused_in_one_sentence(slurm: Call, arguments: tuple[st
     assert said in error and submitted() == 0
 
 
+@pytest.mark.ci
 def test_an_island_is_submitted_at_its_configured_site(
     slurm: Call, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,6 +74,7 @@ def test_an_undefined_site_folder_ends_the_chain(job: FakeSlurm) -> None:
     assert job.calls("srun") == [] and job.calls("scancel") == ["40124"]
 
 
+@pytest.mark.ci
 def test_no_node_is_taken_for_a_world_of_its_own(job: FakeSlurm) -> None:
     code, said = job.run(HOSTS="")
     assert code == 2 and "scontrol lists no node" in said
@@ -88,6 +89,7 @@ def test_no_node_is_taken_for_a_world_of_its_own(job: FakeSlurm) -> None:
     assert "localhost" not in SCRIPT.read_text()
 
 
+@pytest.mark.ci
 def test_a_port_that_another_job_has_taken_is_left_to_it(job: FakeSlurm) -> None:
     with contextlib.ExitStack() as stack:
         for number in range(40000, 41000):
@@ -99,6 +101,7 @@ def test_a_port_that_another_job_has_taken_is_left_to_it(job: FakeSlurm) -> None
     assert int(port) > 10000 + number % 10000
 
 
+@pytest.mark.ci
 def test_a_crashed_island_restarts_in_its_job_as_a_new_incarnation(job: FakeSlurm) -> None:
     rank = 'echo "$TORCHTITAN_DILOCO_INCARNATION" >>seen; [ "$(wc -l <seen)" = 2 ] || exit 1; state done'
     code, said = job.run(rank=rank)
@@ -108,6 +111,7 @@ def test_a_crashed_island_restarts_in_its_job_as_a_new_incarnation(job: FakeSlur
     assert job.calls("scancel") == ["40124"]  # not 40130, which is no link of the chain
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("fault, left", [({"DEAD": "n8"}, "10.0.0.7"), ({"BROKEN": "n7"}, "10.0.0.8")])
 def test_the_island_continues_on_the_other_node(job: FakeSlurm, fault: dict[str, str], left: str) -> None:
@@ -120,7 +124,7 @@ def test_the_island_continues_on_the_other_node(job: FakeSlurm, fault: dict[str,
     )
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_without_the_hub_a_job_requeues_or_else_waits_in_its_allocation(job: FakeSlurm) -> None:
     down = 'state resume "the hub does not respond" "$TORCHTITAN_DILOCO_INCARNATION" "membership wait" hub'
     code, said = job.run(rank=down)
@@ -184,6 +188,7 @@ def test_a_start_up_that_hangs_is_restarted_but_a_built_trainer_has_no_limit(job
     assert (job.island / "dump").exists()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize("how, left", [("chain", "1"), ("requeue", "unset"), ("no answer", "unset")])
 def test_the_island_is_told_how_many_jobs_are_left(job: FakeSlurm, how: str, left: str) -> None:
@@ -192,6 +197,7 @@ def test_the_island_is_told_how_many_jobs_are_left(job: FakeSlurm, how: str, lef
     assert job.state()["reason"] == left
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "option, variables, code",
@@ -216,6 +222,7 @@ def requeueing(job: FakeSlurm) -> str:
     return str(script)
 
 
+@pytest.mark.ci
 def test_a_job_that_is_drained_while_it_starts_does_not_train(job: FakeSlurm) -> None:
     """Its signal may be lost; the note is not."""
     getent = job.folder / "bin" / "getent"
@@ -225,6 +232,7 @@ def test_a_job_that_is_drained_while_it_starts_does_not_train(job: FakeSlurm) ->
     assert job.calls("srun") == []
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize("is_resubmitted", [False, True])
 @pytest.mark.parametrize("end", ["resume", "fatal", 'resume why "$TORCHTITAN_DILOCO_INCARNATION" "" hub'])
@@ -239,6 +247,7 @@ def test_a_drained_job_spares_a_new_chain(job: FakeSlurm, end: str, is_resubmitt
     assert (job.island / "stop").exists() != is_resubmitted
 
 
+@pytest.mark.ci
 def test_a_drained_job_that_has_missed_its_signal_and_the_stop_file_does_not_train(job: FakeSlurm) -> None:
     (job.island / "logs").mkdir(parents=True)
     (job.island / "logs/40123.drained").touch()
@@ -262,6 +271,7 @@ def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
         shutil.rmtree(job.island)
 
 
+@pytest.mark.ci
 def test_a_reason_is_text_and_never_a_command(job: FakeSlurm) -> None:
     job.island.mkdir(parents=True)
     (job.island / "events.jsonl").write_text('{"t": 1, "ev')  # torn by a kill
@@ -273,6 +283,7 @@ def test_a_reason_is_text_and_never_a_command(job: FakeSlurm) -> None:
     assert problems([event]) == problems([job_end]) == []
 
 
+@pytest.mark.ci
 def test_a_broken_node_ends_a_job_that_needs_it_and_later_jobs_leave_it_out(job: FakeSlurm) -> None:
     """Slurm refuses to change a job that runs: only after `scontrol requeue` it takes that."""
     code, said = job.run(rank="exit 1", BROKEN="n8", script=requeueing(job))
@@ -313,6 +324,7 @@ def test_a_stale_incarnation_is_passed_to_the_trainer(
     assert job.state()["reason"] == ("theirs" if over else "")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("to", ["batch", "batch, before the rank listens", "torchrun", "rank"])
 def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> None:
@@ -341,6 +353,7 @@ def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> 
     assert job.state()["state"] == "resume" and "ended at step 5" in said
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "signals, at_the_limit, requeued",
@@ -365,6 +378,7 @@ def test_a_job_requeues_itself_exactly_once(
     assert job.calls("scontrol").count("requeue 40123") == requeued
 
 
+@pytest.mark.ci
 def test_the_end_of_the_job_is_asked_for_where_slurm_does_not_set_it(job: FakeSlurm) -> None:
     assert job.run(rank='state fatal "$SLURM_JOB_END_TIME"', END="4102444800 n[7-8]")[0] == 2
     assert job.state()["reason"] == "4102444800"
@@ -377,6 +391,7 @@ def test_shellcheck_finds_nothing() -> None:
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_accepted", [True, False])
 def test_a_finished_job_leaves_the_remaining_commands_to_a_small_one(
     job: FakeSlurm, is_accepted: bool

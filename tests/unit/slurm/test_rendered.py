@@ -50,6 +50,8 @@ def render(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
     return render
 
 
+@pytest.mark.ci
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("nodes", [1, 4])
 @pytest.mark.parametrize("site", ["marenostrum", "leonardo", "jupiter", "lumi"])
 def test_the_script_of_a_site_is_the_golden_one(render: Render, site: str, nodes: int) -> None:
@@ -71,6 +73,7 @@ def test_options_of_sbatch_that_are_given_one_by_one_all_count(render: Render) -
     assert "#SBATCH --nice=5\n#SBATCH --comment=x\n" in script
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("site", site_names())
 def test_the_job_of_every_site_asks_for_cores(render: Render, site: str) -> None:
     assert re.search(r"^#SBATCH --(cpus-per-task=\d\d+|exclusive)$", render(site), re.MULTILINE)
@@ -154,6 +157,7 @@ def test_a_missing_file_of_excluded_nodes_is_named(render: Render, capsys) -> No
     assert "slurm.directives: --exclude names the file ./absent" in capsys.readouterr().err
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("site", site_names())
 def test_the_script_of_every_site_is_bash_for_sbatch(render: Render, site: str) -> None:
     script = render(site, "--slurm.image", "an image", "--job.name", "it's 100 % mine")
@@ -233,6 +237,7 @@ def test_an_image_is_run_as_the_site_does(
     assert ("\npython=python\n" in script) == bool(image)
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("site", site_names())
 def test_nccl_and_gloo_have_interfaces_of_their_own(render: Render, site: str) -> None:
     """gloo takes one name, no list."""

@@ -59,6 +59,7 @@ esac""",
 IN_CI = ("clariden", "lumi")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "site",
     [

@@ -152,7 +152,7 @@ def run(tmp_path_factory):
     return run
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_island_links_the_global_state_of_its_checkpoints(run):
     folder = run / "island-0/checkpoint"
     assert sorted(os.listdir(folder)) == ["milestones", "step-12", "step-14"]

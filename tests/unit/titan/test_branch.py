@@ -92,6 +92,7 @@ def test_a_cooldown_starts_from_the_global_model(start, semi_sync, trunk, merged
     assert (first_positions(run), warnings_of(run)) == (merged, [])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("semi_sync", [LOCAL_SGD, pytest.param(NONE, marks=pytest.mark.slow)])
 def test_an_anneal_keeps_its_place_in_the_source_that_stays(semi_sync, trunk, merged, tmp_path):
     run = add_source(write_run(tmp_path / "run", semi_sync=semi_sync), "psalms")

@@ -176,6 +176,7 @@ def test_a_record_of_release_0_4_lacks_the_learning_rate(start, scale, trunk, tm
     assert ["is not recorded" in warning for warning in warnings] == ([] if scale else [True])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("at_tokens", "read"), [(64, "verses"), (256, "corpus")], ids=["begun", "at the end"]
 )

@@ -18,6 +18,7 @@ VARIANCE = (
 EXPERTS = ("qwen3", "--model.flavor=debugmodel_moe")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "model, rule, other",
     [

@@ -56,7 +56,7 @@ def opened(folder: Path, content: bytes, seq_len: int = 64, tokenizer: Any = TOK
     return Conversations(ChatFile(str(folder / "chat.jsonl"), "training.dataset_path"), tokenizer, seq_len)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("island", [0, 1])
 def test_an_island_gets_the_same_half_on_either_version_and_resumes_in_it(
     island: int, tmp_path: Path
@@ -79,6 +79,7 @@ def test_an_appended_conversation_stops_the_job_until_the_data_may_begin_again(t
     assert len(answers(tmp_path, one, again, "training.steps=9", "checkpoint.load_step=6", count=14)) == 3
 
 
+@pytest.mark.slow
 def test_the_sft_base_trains_and_validates_on_a_local_file(tmp_path: Path) -> None:
     validation = (
         "validation.enable",

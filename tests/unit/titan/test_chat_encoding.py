@@ -32,6 +32,7 @@ def test_ids_and_mask_are_those_of_transformers(style: str, tags: bool, tmp_path
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "style", [pytest.param("llama3", marks=pytest.mark.ci), pytest.param("qwen3", marks=pytest.mark.slow)]
 )

@@ -107,6 +107,7 @@ def test_validate_warns_of_a_head_too_small_for_gpus(
     assert ("FlexAttention on GPUs needs at least 16" in "".join(capsys.readouterr())) == is_warned
 
 
+@pytest.mark.ci
 def test_a_model_from_the_users_module_validates_trains_and_evaluates(tmp_path: Path) -> None:
     run = held_out_run.write_run(tmp_path / "run")
     file = run / "config.toml"

@@ -63,6 +63,7 @@ def test_only_the_trainable_parameters_change_and_travel(run: Path) -> None:
     assert train(run, "--checkpoint.load_step=4")["logged"][0] == straight["logged"][4]
 
 
+@pytest.mark.ci
 def test_a_run_that_exchanged_them_keeps_its_fragments(run: Path) -> None:
     straight = train(run, "--island.exchange_frozen")
     assert WITHOUT_FROZEN not in json.loads((run / "island-0/checkpoint/step-4/outer.json").read_text())
@@ -71,6 +72,7 @@ def test_a_run_that_exchanged_them_keeps_its_fragments(run: Path) -> None:
     assert held_out_run.evaluate(run)["loss"] == pytest.approx(held_out_run.validations(run)[7], abs=1e-5)
 
 
+@pytest.mark.ci
 def test_an_island_with_other_frozen_weights_cannot_join(run: Path) -> None:
     def join(name: str, *overrides: str) -> None:
         train_through_hub(

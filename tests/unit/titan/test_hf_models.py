@@ -46,11 +46,13 @@ def refusal(capsys, *flags):
     return capsys.readouterr().err
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_first_loss_and_the_gradients_are_those_of_transformers(family):
     require_same_step(write_run(family))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "family, fields",
     [
@@ -125,6 +127,7 @@ def test_a_model_from_scratch_has_the_values_that_its_constructors_set():
     torch.testing.assert_close({name: exported("export")[name] for name in expected}, expected)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("behavior, is_frozen", [("1.0", False), ("0.9", True)])
 def test_the_embedding_of_the_padding_id_trains_unless_the_run_began_before(behavior, is_frozen):
     comma = open_tokenizer(assets.resolve("bundled:bpe2048")).token_to_id(",")
@@ -134,6 +137,7 @@ def test_the_embedding_of_the_padding_id_trains_unless_the_run_began_before(beha
     assert exported("export")["model.embed_tokens.weight"][comma].equal(before) == is_frozen
 
 
+@pytest.mark.slow
 def test_a_mixture_of_experts_that_began_with_0_9_resumes_and_exports():
     write_run("ernie4_5_moe", **EXPERTS)
     train_island(*SCRATCH, "--model.hf_behavior=0.9", "--training.steps=2")
@@ -176,6 +180,7 @@ def require_same_step(reference, *flags):
     torch.testing.assert_close(seen["gradients"], expected, atol=1e-5, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_run_from_scratch_resumes_and_transformers_loads_its_export(family, capsys):
     write_run(
@@ -206,6 +211,7 @@ def test_a_run_from_scratch_resumes_and_transformers_loads_its_export(family, ca
     assert changed <= {"bos_token_id", "eos_token_id", "pad_token_id", "max_position_embeddings"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "flags",
     [
@@ -265,6 +271,7 @@ def test_a_checkpoint_refuses_another_window():
         train_island("--training.steps=8")
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("family", ["phi3", "starcoder2", "olmo3"])
 def test_another_family_is_accepted_if_its_logits_agree(family):
     write_run(family)
@@ -294,6 +301,7 @@ def test_a_family_that_the_backend_computes_differently_is_refused(family, field
     assert cli.dispatch(["init", "--text=text.txt", "--model=model", "-o", "new.toml"]) == 2
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("family", FAMILIES)
 def test_the_full_size_config_is_accepted_and_counted(family):
     transformers.AutoConfig.for_model(family).save_pretrained("model")
@@ -366,6 +374,7 @@ def test_a_saved_configuration_does_not_need_the_models_folder():
     assert load_config("run.toml").config == config
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "where", [("--text=text.txt",), ("--sites", "snellius", "leonardo", "--wan=1Gbit,25ms")]
 )

@@ -35,6 +35,7 @@ def sibling(**changes):
     return "--model.hf_config=sibling.json"
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "family, old, new, names",
     [
@@ -84,6 +85,7 @@ def test_the_job_refuses_a_siblings_window():
         train_island(sibling(sliding_window=16))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "family, changes, name",
     [
@@ -104,6 +106,7 @@ def test_a_longer_context_needs_the_line_that_the_refusal_gives(family, changes,
     assert len(train_island(*flags, "--training.steps=2")["logged"]) == 1
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("family", ["mistral", "llama"])
 def test_an_island_without_a_checkpoint_can_join_a_run_of_0_9(family):
     write_run(family)

@@ -59,6 +59,7 @@ def test_embeddings_output_and_norms_stay_with_adamw() -> None:
     }
 
 
+@pytest.mark.ci
 def test_a_resumed_run_ends_with_the_same_weights(tmp_path: Path) -> None:
     run = held_out_run.write_run(tmp_path / "run", semi_sync='method = "diloco", sync_every = 4')
     with tiny.single_rank():
@@ -86,6 +87,7 @@ def test_emulated_products_are_float32_and_give_nearly_the_same_update(shape):
     assert (updates[1] - updates[0]).norm() < 0.02 * updates[0].norm()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("native", "emulate"), [(False, True), (False, False), (True, True)])
 def test_products_are_emulated_only_on_request_and_without_instructions(
     tmp_path, monkeypatch, caplog, native, emulate
@@ -207,6 +209,7 @@ def test_bfloat16_weights_decay_as_float32_weights_do():
     assert final_norm(torch.bfloat16, 0.5) < 0.96 * final_norm(torch.bfloat16, 0.0)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("before, after", [("AdamW", "Muon"), ("Muon", "AdamW"), ("Muon", "Muon")])
 def test_a_warm_start_announces_what_it_drops_and_starts_another_optimizer_fresh(tmp_path, before, after):

@@ -59,6 +59,7 @@ def train(folder: Path, steps: int, options: dict[str, Any]) -> list[int]:
         return documents_read(folder=str(folder), steps=steps, options=options)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("files", [0, 1, 2, 6, 7])
 @pytest.mark.parametrize("workers", [0, pytest.param(2, marks=pytest.mark.slow)])
 def test_islands_of_unequal_size_read_every_document_once(files: int, workers: int, tmp_path: Path) -> None:

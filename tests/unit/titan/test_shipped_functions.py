@@ -66,6 +66,7 @@ def compare(theirs, ours, path, wrapped, changed):
         changed.add(path)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("function", list(shipped_functions()))
 def test_a_function_differs_only_in_what_the_notes_name(function, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

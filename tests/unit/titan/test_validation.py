@@ -70,6 +70,7 @@ def test_torchtitan_s_loader_gives_the_same_sample_for_any_batch_size(tmp_path) 
     assert first["loss"] == pytest.approx(second["loss"], rel=1e-5)
 
 
+@pytest.mark.ci
 def test_an_island_that_jumps_over_an_interval_validates(tmp_path) -> None:
     with mock.patch.object(NoSync, "after_inner_step", lambda _, step, tokens: {2: 5}.get(step, step)):
         train(new_run(tmp_path / "run", 1), "--validation.freq=4")
@@ -92,6 +93,7 @@ def stopped_during(step: int):
     return mock.patch.object(DiLoCoTrainer, "forward_backward_step", stop)
 
 
+@pytest.mark.ci
 def test_an_earlier_loss_is_not_reported_as_the_final_one(tmp_path) -> None:
     run = new_run(tmp_path / "run", 1)
     with stopped_during(7):

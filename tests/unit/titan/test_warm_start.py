@@ -71,6 +71,7 @@ def test_losses_are_those_of_plain_torchtitan_until_the_first_slot_commits(
     assert slots == [(1, 10, 4 * 128, 1), (2, 15, 5 * 128, 2), (3, 16, 128, 3)]
 
 
+@pytest.mark.ci
 def test_a_corpus_is_read_on_as_well_to_the_same_losses(tmp_path: Path) -> None:
     """By an island that founds its run alone: it leaves no shards to others until the first slot."""
     (tmp_path / "text.txt").write_text(
@@ -97,6 +98,7 @@ def test_a_restart_before_the_first_slot_changes_nothing(
     assert again == warm[1][8 - LOADED :]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("method", ["none", "diloco"])
 def test_without_a_slot_the_whole_rest_is_the_same(
     method: str, plain: tuple[Path, list[tuple[float, float]]], tmp_path: Path
@@ -114,6 +116,7 @@ def test_weights_alone_begin_a_run_at_step_0(
     assert losses[0][0] < 0.8 * plain[1][0][0], "it has learnt before"
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "step, settings, options, says",
     [
@@ -175,6 +178,7 @@ def test_a_plain_checkpoint_may_hold_other_states_but_no_other_parameters(tmp_pa
     assert warning(names[:1], "layers") == ""
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "file, says",
     [

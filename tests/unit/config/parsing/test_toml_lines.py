@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 import tomli
 import tomli_w
 from hypothesis import HealthCheck, given, settings
@@ -70,6 +71,7 @@ def test_lines_of_every_kind_of_key() -> None:
     assert ("no",) not in lines and ("fake",) not in lines
 
 
+@pytest.mark.ci
 @LENIENT
 @given(document=st.dictionaries(TEXT, toml_values, max_size=6), multiline=st.booleans())
 def test_every_key_of_any_document_has_a_line_within_it(document: dict[str, Any], multiline: bool) -> None:

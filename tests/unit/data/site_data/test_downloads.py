@@ -73,6 +73,7 @@ def fetch(site):
     Builder("bundled:bpe2048", 16).fetch(site.config.data.sources[0])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("keys", [{}, {"share": "0-99"}])
 def test_a_gated_dataset_works_after_the_login(site, hub, monkeypatch, keys):
     hub.gated = {"org/web"}
@@ -92,6 +93,7 @@ def test_a_masked_or_contradicted_list_is_asked_for_again(site, hub, stored):
     assert stored not in listing.read_text()
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "kind, fault, pause_s",
     [
@@ -119,6 +121,7 @@ def test_no_request_waits_for_ever(site, hub, pauses, short_timeouts, kind):
     assert pauses
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     "address, fault, advice, requests",
     [

@@ -59,6 +59,7 @@ def write_shards(folder, names, key="text"):
             file.write_bytes(pa.compress(file.read_bytes(), "zstd", asbytes=True))
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("repository", LAYOUTS)
 def test_the_guides_line_selects_a_real_layout(site, hub, monkeypatch, repository):
     guide = (REPO / "docs/guides/data.md").read_text()
@@ -81,6 +82,8 @@ def top(request, hub):
     return f"hf://datasets/org/web@{COMMIT}" if request.param == "hub" else str(hub.root / "org/web")
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("keys", [{}, {"share": "0-99"}], ids=["whole", "divided"])
 @pytest.mark.parametrize(
     "odd, message",
@@ -120,6 +123,7 @@ def test_a_list_can_be_accepted(site):
     assert "4 files" in site.command("data divide --list list --output web --accept")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("keys", [{}, {"share": "0-99"}], ids=["whole", "divided"])
 def test_a_dataset_with_its_own_samples_is_refused_unless_the_run_has_begun(
     site, hub, top, monkeypatch, keys

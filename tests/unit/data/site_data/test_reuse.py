@@ -53,6 +53,8 @@ def redact(file):
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@pytest.mark.ci
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("keys", [{}, DIVIDED], ids=["whole", "divided"])
 @pytest.mark.parametrize("is_local", [False, True])
 def test_the_error_for_a_broken_file_prints_the_line_that_excludes_it(site, hub, shards, keys, is_local):
@@ -89,6 +91,7 @@ def test_a_dataset_is_read_in_the_order_of_its_folder(site, hub):
     assert site.digest() == digest
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("is_local", [False, True])
 def test_an_exclusion_is_never_ignored(site, shards, is_local):
     top = str(shards) if is_local else WEB
@@ -100,6 +103,7 @@ def test_an_exclusion_is_never_ignored(site, shards, is_local):
     assert "data.sources.exclude: the corpus data/all was made with" in site.prepare(code=2)
 
 
+@pytest.mark.ci
 def test_a_repaired_file_renews_the_index_and_keeps_the_sound_parts(site, shards):
     site.write(str(shards), path="sound", **DIVIDED)
     digest = site.digest()
@@ -119,6 +123,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("before", ["part", "web", ".web.renewed"])
 def test_a_killed_renewal_loses_no_part(site, shards, monkeypatch, before):
     site.write(str(shards), **DIVIDED)
@@ -150,6 +155,7 @@ def test_a_killed_renewal_loses_no_part(site, shards, monkeypatch, before):
     assert not [*Path("data").glob(".web.renewed"), *Path("data").glob(".web.discarded")]
 
 
+@pytest.mark.ci
 def test_an_index_is_renewed_only_until_a_job_has_opened_it(site, shards):
     site.write(WEB, **DIVIDED)
     site.prepare()
@@ -202,6 +208,7 @@ def test_redacted_text_shows_although_the_index_has_no_hashes(site, raw):
     assert "other contents in 2.jsonl" in site.command(f"{PREPARE} web --share 0-99", code=2)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("keys", [{}, DIVIDED], ids=["whole", "divided"])
 def test_a_file_is_hashed_once_and_again_only_after_it_was_touched(site, raw, monkeypatch, keys):
     hashed = []

@@ -84,6 +84,7 @@ def damage(path: Path, how: str) -> None:
     path.write_bytes(content)
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("how", ["truncated", "emptied", "0", "0.3", "0.7", "1"])
 @pytest.mark.parametrize("name", ["state.json", "anchor.0", "momentum.1"])
 def test_a_damaged_file_is_named(tmp_path: Path, name: str, how: str) -> None:

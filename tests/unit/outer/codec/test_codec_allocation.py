@@ -32,6 +32,7 @@ def test_the_watch_sees_temporaries_and_even_python_numbers():
     assert allocated(lambda: torch.add(values, values, out=out)) == []
 
 
+@pytest.mark.sample(40)
 @pytest.mark.parametrize("wire", WIRES, ids=name_of)
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 def test_encoding_and_decoding_allocate_nothing(wire, rounding):

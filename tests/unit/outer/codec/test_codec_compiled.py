@@ -112,6 +112,7 @@ def test_without_numba_torch_does_it_and_reports_it(wire, monkeypatch, caplog):
     assert [r.levelname for r in caplog.records] == ["INFO"] and "numba" in caplog.text
 
 
+@pytest.mark.ci
 @pytest.mark.usefixtures("anew")
 def test_where_nothing_can_be_written_loops_are_compiled_for_the_process(monkeypatch):
     """As numba does it: it raises where it finds no folder for its files."""

@@ -126,7 +126,7 @@ def test_a_planted_fault_is_seen(fault: Fault[str], monkeypatch: pytest.MonkeyPa
         CHECKS[fault.case]()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("fault", LOOP_FAULTS, ids=str)
 def test_a_fault_planted_in_the_loops_is_seen(fault: Fault[str], monkeypatch: pytest.MonkeyPatch) -> None:
     plant_in_loops(fault, monkeypatch)

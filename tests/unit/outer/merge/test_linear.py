@@ -42,6 +42,8 @@ def restore_threads():
     torch.set_num_threads(before)
 
 
+@pytest.mark.ci
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("form", "threads"),
     [
@@ -97,6 +99,7 @@ def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", block=None, dtype=
     return merged.whole(), torch.cat(expected).float()
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("wire", ["int4", "bf16", "topk"])
 @pytest.mark.parametrize(
     ("scales", "steps"),

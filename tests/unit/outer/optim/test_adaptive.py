@@ -86,6 +86,8 @@ def anchor_of(fleet):
     return states[0].states[0].anchor.numpy()
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 @pytest.mark.parametrize("islands, arrived", [(1, 1.0), (2, 0.94)])
 def test_a_second_island_adds_its_progress_instead_of_halving_the_first_ones(
@@ -100,6 +102,8 @@ def test_a_second_island_adds_its_progress_instead_of_halving_the_first_ones(
     np.testing.assert_allclose(anchor_of(fleet)[:islands] / 400, arrived, atol=0.02)
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 def test_the_hub_and_the_islands_follow_a_longer_fade(method, tmp_path):
     """During the fade, the share of each island's steps that arrives falls from 1 to 1/2."""
@@ -126,6 +130,7 @@ def test_a_fade_without_the_adaptive_step_is_not_ignored_silently():
     assert any(f"{FADE_SETTING}: has no effect without {ADAPTIVE_SETTING}" in note for note in notes)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("max_staleness", [8, 32])
 def test_work_saved_during_an_outage_is_merged_with_its_discount_even_alone(max_staleness, tmp_path):
     """Island 1 stops while it is cut off. It returns after island 0 has gone on for 15 rounds and left."""

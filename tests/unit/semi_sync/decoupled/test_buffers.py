@@ -41,6 +41,8 @@ def train(averaged, **settings):
     return seen, [(toy.model.statistic.item(), toy.model.count.item()) for toy in toys]
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "settings",
     [{}, {"mix_alpha": 0.5}, {"codec": CodecConfig(wire="topk", error_feedback=True)}],
@@ -55,6 +57,7 @@ def test_a_statistic_stays_in_range_and_a_counter_keeps_counting(settings):
     assert STEPS / 2 < count <= STEPS
 
 
+@pytest.mark.ci
 def test_the_outer_step_takes_the_same_statistic_below_zero():
     seen, _ = train(())
     assert min(statistic for statistic, _ in seen) < 0

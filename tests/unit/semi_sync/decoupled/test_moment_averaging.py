@@ -159,6 +159,7 @@ def test_a_joiner_starts_from_the_averages_of_a_restarted_hub(tmp_path, monkeypa
     fleet.assert_one_state()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("away_s", "loads"), [(0, False), (40, True)])
 def test_a_resumed_island_loads_only_averages_that_are_newer_than_its_checkpoint(
     tmp_path, monkeypatch, away_s, loads

@@ -118,6 +118,7 @@ UPLOADS = {
 }
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("uploads", UPLOADS)
 @pytest.mark.parametrize(
@@ -157,6 +158,7 @@ def test_an_island_half_as_fast_joins_every_merge_and_loses_no_step(tmp_path: Pa
     assert (epoch.consumed, epoch.lost) == (sum(toy.trained for toy in toys), 0)
 
 
+@pytest.mark.ci
 def test_a_slow_link_skips_slots_instead_of_blocking() -> None:
     run, toys = simulate(config_of(2), 100, [1, 1], upload_s=lambda header: 19)
     assert len(run.records) < run.hub.run.clock.slots / 2 + 2
@@ -191,6 +193,7 @@ def test_a_dropped_delta_is_lost_and_its_samples_are_read_again(tmp_path: Path) 
     assert epoch.consumed == sum(toy.trained for toy in toys) - lost_steps
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "delayed, is_cut_off, is_averaged",
     [({0, 1}, True, True), ({0, 1}, False, False), ({1}, True, False)],

@@ -179,6 +179,7 @@ def three(tmp_path_factory) -> list[Learner]:
     return learners
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_whatever_is_lost_on_the_way_the_bits_are_those_of_a_run_without_a_fault(
     seed, address, tmp_path, three
@@ -266,6 +267,7 @@ def test_with_several_backward_passes_the_gradients_travel_once(address, tmp_pat
     ]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "other, sentence",
     [

@@ -54,6 +54,7 @@ def on_one_rank(folder: Path, method: str, nan: bool, **options: Any) -> dict[st
         return train(folder=str(folder), options=options, nan=nan)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "method, mode", [("diloco", "async"), ("local_sgd", "disabled"), ("gossip", "disabled")]

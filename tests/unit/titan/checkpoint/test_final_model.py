@@ -20,6 +20,7 @@ def files(folder):
     return {path: path.stat().st_mtime_ns for path in folder.glob("checkpoint/*/*")}
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "method, options",

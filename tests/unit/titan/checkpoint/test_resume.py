@@ -66,6 +66,7 @@ def test_one_value_for_every_step_in_tensorboard_after_going_on_from_an_older_on
         assert [value.step for value in curves.Scalars(tag)] == sorted(expected), tag
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("to", [8, 4])
 def test_an_island_that_went_back_to_another_s_state_resumes_from_there_and_not_from_a_later_step_of_its_own(
     to: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -159,6 +160,7 @@ def test_so_is_a_missing_outer_state(tmp_path: Path) -> None:
     assert steps_trained(tmp_path) == list(range(1, 9))
 
 
+@pytest.mark.ci
 def test_a_step_to_go_back_to_is_gone_back_to_once(tmp_path: Path) -> None:
     train(tmp_path, 12)
     train(tmp_path, 10, load_step=4, interval=2)
@@ -190,6 +192,7 @@ def test_one_that_is_past_its_last_step_has_nothing_to_train(tmp_path: Path) -> 
     assert steps_trained(tmp_path) == list(range(1, 9))
 
 
+@pytest.mark.ci
 def test_what_is_not_to_be_loaded_is_left_out_once(tmp_path: Path) -> None:
     loaded: list[set[str]] = []
     train(tmp_path, 4)
@@ -224,6 +227,7 @@ def test_a_checkpoint_of_another_model_is_distinguished_from_a_damaged_one(stopp
     assert events(stopped, "error") == []
 
 
+@pytest.mark.ci
 def test_load_step_does_not_repeat_a_rollback_that_the_island_has_followed(tmp_path: Path) -> None:
     train(tmp_path, 8, interval=4)
     request_for_load_step(tmp_path, tmp_path / "checkpoint", 4)  # as another island does

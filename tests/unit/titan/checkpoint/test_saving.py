@@ -51,6 +51,7 @@ def at_steps(monkeypatch: pytest.MonkeyPatch, do: dict[int, Any], between_saves:
     monkeypatch.setattr(DiLoCoTrainer, "train_step", then)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("mode", ["disabled", "async"])
 def test_a_full_disk_costs_the_checkpoints_it_refuses_and_nothing_else(
     mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -111,6 +112,7 @@ def stop() -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "steps, do, saved",
     [(20, {}, [4, 8, 16, 20]), (12, {}, [4, 8, 12]), (20, {10: stop}, [4, 8, 10])],
@@ -198,6 +200,7 @@ def test_disk_space_is_checked_at_startup(tmp_path: Path) -> None:
 # ---- in the background -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_an_async_save_is_durable_when_it_is_reported_and_a_slow_one_is_reported_with_its_rank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

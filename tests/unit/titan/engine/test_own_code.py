@@ -259,6 +259,7 @@ def test_only_a_run_of_an_earlier_release_keeps_the_flavor_of_03(settings, flags
     assert json.dumps(config.recorded_settings["model"]["flavor_version"]) == f'"{version}"'
 
 
+@pytest.mark.slow
 def test_a_checkpoint_refuses_the_flavor_of_another_version(monkeypatch):
     def function():
         return replace(

@@ -85,6 +85,7 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_the_export_is_the_rounded_mean_of_the_single_exports(site, tmp_path, capsys, monkeypatch, dtype):
     monkeypatch.setattr(checkpoints, "AVERAGED_AT_ONCE", 20_000)

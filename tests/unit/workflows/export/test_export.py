@@ -156,6 +156,7 @@ def loaded(
         return held, mine, layouts.logits(trainer)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "form, manager", [("dcp", CheckpointManager), ("hf", CheckpointManager), ("hf", IslandCheckpointManager)]
@@ -184,6 +185,7 @@ def read(folder: Path) -> dict[str, torch.Tensor]:
     return found
 
 
+@pytest.mark.ci
 def test_hugging_faces_names_and_shapes_are_the_adapters_and_lead_back(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,6 +205,7 @@ def test_hugging_faces_names_and_shapes_are_the_adapters_and_lead_back(
     assert (tmp_path / "out" / "tokenizer.json").is_file()
 
 
+@pytest.mark.ci
 def test_a_checkpoint_of_torchtitan_is_one_file_and_a_large_one_few(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -37,6 +37,7 @@ def exported(source: Path, model: str = "llama3", add_bos: bool = True) -> Path:
     return folder
 
 
+@pytest.mark.sample(5)
 @pytest.mark.ci
 @pytest.mark.parametrize("model", ["llama3", "qwen3"])
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ def save_model(folder: Path, kind: str, **options: object) -> Path:
     return folder
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "kind, options",

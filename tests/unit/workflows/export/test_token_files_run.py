@@ -50,6 +50,7 @@ def test_a_folder_is_held_out_audited_and_exported_with_its_bos(tmp_path: Path) 
     assert prompt_start(run) == [0]
 
 
+@pytest.mark.slow
 def test_validation_eval_and_export_omit_a_bos_that_training_never_had(tmp_path: Path) -> None:
     run = train(tmp_path, f"--validation.dataset_path={tmp_path}/run/corpus", bos=False)
     shutil.rmtree(run / "web")

@@ -78,6 +78,7 @@ def test_a_corpus_goes_over_all_hosts_of_the_site_and_its_manifest_last(
     assert max(times, key=lambda name: times[name]) == "manifest.json"
 
 
+@pytest.mark.ci
 def test_partial_transfers_resume_and_existing_files_stay(log: Path, corpus: Path, tmp_path: Path) -> None:
     there = tmp_path / "there"
     log.with_name("log.cut").touch()

@@ -29,6 +29,7 @@ def documented_scenario(config, **options):
     return build_scenario(config, [parse_link("2Gbit,25ms")], merge_threads=4, **options)
 
 
+@pytest.mark.sample(8)
 @pytest.mark.parametrize("site", ["leonardo", "jupiter", "lumi"])
 @pytest.mark.parametrize("recipe", RECIPES, ids=lambda path: path.stem)
 def test_they_fit_nodes_quotas_and_a_2_gbit_link(recipe, site):
@@ -114,6 +115,7 @@ ALL_REDUCES = 7 if TITAN_03 else 1
 """Of HSDP in a step of seven passes. Later versions wait for the last pass."""
 
 
+@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     "setting, bytes_per_parameter",
     [

@@ -69,6 +69,7 @@ def test_a_wrong_goodput_option_is_named(options):
         main(["goodput", *options.split()])
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "options, bottleneck",
     [
@@ -192,6 +193,7 @@ def test_a_missing_delay_and_a_missed_target_are_stated(plan, tmp_path):
     assert "0 ms is assumed" in found["warnings"][-1] and "95%" in missed and "[[islands]]" in proposal
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("recipe", ["llama3_8b", "14b_three_islands", "14b_decoupled"])
 def test_the_large_recipes_fit_their_gpus_but_not_with_eight_times_the_batch(plan, recipe):
     file = REPO / f"train_configs/{recipe}.toml"
@@ -202,6 +204,7 @@ def test_the_large_recipes_fit_their_gpus_but_not_with_eight_times_the_batch(pla
     assert "fit the GPUs" in larger["recommendation"]["notes"][0]
 
 
+@pytest.mark.ci
 def test_the_command_in_the_decoupled_recipe_recommends_no_change(plan):
     file = REPO / "train_configs/14b_decoupled.toml"
     options = file.read_text().partition("plan FILE ")[2].partition("`")[0]
@@ -227,6 +230,7 @@ def test_a_model_of_unknown_shape_is_not_said_to_fit(plan):
     assert any("only the sharded state" in warning for warning in result["warnings"])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["tensor", "pipeline", "context"])
 def test_a_layout_that_the_tracker_has_not_confirmed_is_not_said_to_fit(plan, kind):
     degrees = f"--parallelism.{kind}_parallel_degree 2 --training.local_batch_size 2 --training.seq_len 1024"

@@ -131,6 +131,7 @@ def test_unequal_islands_that_wait_get_decoupled_with_a_hub_and_no_flag_for_a_de
     assert planned(UNEQUAL, WAITING + HUB)["recommendation"]["notes"] == []
 
 
+@pytest.mark.ci
 def test_decoupled_is_not_advised_if_a_site_could_not_reach_the_hub(planned):
     sites = "".join(f'[[islands]]\nid = {i}\nsite = "marenostrum"\n' for i in range(2))
     assert planned(UNEQUAL, WAITING + sites)["recommendation"]["settings"]["semi_sync.method"] == "diloco"
@@ -138,6 +139,8 @@ def test_decoupled_is_not_advised_if_a_site_could_not_reach_the_hub(planned):
     assert with_spool["recommendation"]["settings"]["semi_sync.method"] == "decoupled"
 
 
+@pytest.mark.ci
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("options", "more"),
     [
@@ -181,6 +184,8 @@ def test_a_recommendation_that_raises_h_says_what_that_may_cost(planned, options
 TINY = "--model.flavor debugmodel --training.seq_len 128 --training.steps 800"
 
 
+@pytest.mark.ci
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("more", ["", f'method = "decoupled"\n{HUB}'], ids=["diloco", "decoupled"])
 @pytest.mark.parametrize(
     "options", [f"{TINY} --wan 2Gbit,25ms --step-s 0.00001", "--wan 10Mbit,50ms --step-s 0.1"]
@@ -224,6 +229,7 @@ def test_decoupled_comes_with_elastic_data_and_keeps_the_runs_tolerance(planned)
     assert any("Remove lighthouse.first_island" in note for note in advice["notes"])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("transport", ["", HUB], ids=["lighthouse", "hub"])
 def test_the_defaults_hide_the_exchange_on_a_link_with_twice_the_needed_rate(planned, transport):
     options = "--step-s 1 --merge-threads 8 --checkpoint.enable false"
