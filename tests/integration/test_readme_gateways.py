@@ -46,7 +46,7 @@ def test_islands_of_two_gateways_train_through_a_kill_and_a_rejoin(tmp_path):
         jobs[1] = stack.enter_context(running(commands[1], tmp_path))
         await_joint_merges(2)
         for job in jobs:
-            job.send_signal(signal.SIGUSR1)
+            job.send_signal(signal.SIGINT)  # the README's Ctrl-C
         for job in jobs:
             job.wait(HANG_S)
 
