@@ -9,8 +9,6 @@ from tests.golden.compare import check_run, read_send, rounds
 from tests.golden.gloo_run import GlooRun, run_gloo
 from tests.golden.island import Case, Plan, paces
 
-pytestmark = pytest.mark.release  # tests/exhaustive/golden has such runs in one process
-
 LAYOUTS = {"1+1": [[0], [2]], "2+2": [[0, 1], [2, 3]], "2+1": [[0, 1], [2]], "1+1+1": [[0], [1], [2]]}
 """Processes of each island."""
 
@@ -82,6 +80,7 @@ def runs(tmp_path_factory) -> Path:
     return folder
 
 
+@pytest.mark.release  # tests/exhaustive/golden has such runs in one process
 @pytest.mark.parametrize("name", RUNS)
 def test_reference_reproduces_every_anchor_and_the_final_momentum(name, runs):
     results = check_run(runs / name, [0, 1], RUNS[name].case.outer(), gloo=True)
@@ -89,6 +88,7 @@ def test_reference_reproduces_every_anchor_and_the_final_momentum(name, runs):
     assert len({result.digest for result in results}) == 3, "the anchor did not move"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", [*STREAMING, *CODECS])
 def test_reference_reproduces_streaming_and_every_islands_own_parameters(name, runs):
     run = (STREAMING | CODECS)[name]
