@@ -1,7 +1,9 @@
-"""The limit on connections."""
+"""The limit on connections, and the log handlers of a process with a server."""
 
+import logging
 import socket
 from contextlib import ExitStack, closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -25,3 +27,10 @@ def test_only_open_connections_count_towards_the_limit(monkeypatch, caplog):
         connect()
         with pytest.raises(BlockingIOError):
             connect()
+
+
+def test_a_server_closes_no_log_handler_of_its_process():
+    handler = logging.Handler()
+    handler.close = Mock()
+    http_server.http_server(Mock())
+    handler.close.assert_not_called()

@@ -280,6 +280,7 @@ def http_server(
         h11_max_incomplete_event_size=HEADERS_LIMIT,
         ssl_certfile=cert or None,
         ssl_keyfile=key or None,
+        log_config=None,  # its default closes every log handler of the process, and absl's then closes stderr
         log_level="warning",
         access_log=False,
         ws="none",
