@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.goodput_fit import PAPER
-from benchmarks.plan_accuracy import cases, scenario
+from benchmarks.plan_accuracy import cases, scenario, sync_paths
 from harness.releases import REPO
 from torchtitan_diloco.cli import plan
 from torchtitan_diloco.util.versions import TITAN_03
@@ -33,6 +33,13 @@ def test_so_are_those_for_six_blocking_islands_that_each_have_one_uplink(rate_mb
     settings = {"semi_sync.num_islands": 6, "semi_sync.sync_every": 1, "transport.streams": 1}
     described = scenario({"rate_mbit": rate_mbit, "delay_ms": 5.0}, settings, step_s=6.0)
     assert predict(replace(described, parameters=10**6)).utilization == pytest.approx(measured, rel=0.1)
+
+
+def test_the_path_of_a_sync_is_within_15_percent_at_the_fitted_size():
+    fitted = [(run, path) for run, path in sync_paths() if run["parameters"] > 150e6]
+    assert {(run["transport"], run["gateways"]) for run, _ in fitted} >= {("lighthouse", 4), ("hub", 4)}
+    for run, path in fitted:
+        assert path == pytest.approx(run["path"], rel=0.15)
 
 
 @pytest.mark.slow

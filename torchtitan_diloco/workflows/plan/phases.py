@@ -1,7 +1,7 @@
 """Predict the time that each phase of a sync takes within an island. The phases are those of the ``round`` events.
 
-The constants are seconds of one AMD EPYC core, from ``python -m benchmarks.sync_phases``. ``benchmarks.plan_accuracy``
-compares the sums with that benchmark's results.
+The constants are seconds of one AMD EPYC core, fitted to ``benchmarks.sync_phases`` at 200M parameters.
+``benchmarks.plan_accuracy`` compares the sums with that benchmark's results.
 """
 
 import math
@@ -20,19 +20,23 @@ from torchtitan_diloco.workflows.plan.resources import gateway_count
 
 COPY_RATE = 20e9
 """Assumed bytes per second between a rank's GPU and pinned host memory, as with PCIe 4."""
-DOWNLOAD_S, UPLOAD_S = 1.0e-9, 1.5e-9
+DOWNLOAD_S, UPLOAD_S = 0.75e-9, 1.1e-9
 """Seconds per value of a rank's shard to copy it out of a model on the CPU, and to rebase that model."""
 COPY_S = 0.12e-9
 """Seconds per byte of a copy within a process."""
-GLOO_S = 0.43e-9
+GATHER_S, RELAY_S, SCATTER_S = 0.24e-9, 0.35e-9, 0.3e-9
 """Seconds per byte that a rank sends or receives over Gloo."""
-ENCODE_S, DECODE_S, OUTER_STEP_S = 1.55e-9, 0.2e-9, 1.5e-9
+GATHER_MESSAGES_S, SCATTER_MESSAGES_S = 9e-3, 19e-3
+"""Seconds per slot for the messages between the ranks, whatever their size."""
+CALL_S = 8e-3
+"""Seconds per slot that several gateways add to the encoding, and to the merge."""
+ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.15e-9, 1.25e-9
 """Seconds per value. The outer step includes the gateway's own share of both digests."""
 SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
 """`ENCODE_S` and `DECODE_S` for top-k codecs with error feedback, at a density of a few percent."""
-HASH_S = 0.08e-9
+HASH_S = 0.055e-9
 """Seconds per value for the part of the digests that several gateways compute in turn."""
-PEER_WIRE_S, HUB_WIRE_S = 1.2e-9, 0.95e-9
+PEER_WIRE_S, HUB_WIRE_S = 0.56e-9, 0.75e-9
 """Seconds per byte that an island sends or receives: over Gloo, and to or from a hub or a spool."""
 
 SENDING = ("download", "gather", "encode")
@@ -86,15 +90,15 @@ class SyncWork:
     def phase_s(self) -> dict[str, float]:
         """Return the time of the slowest rank in each phase but "wire", which depends on the link."""
         shard = self.values * self.replicas / self.ranks
-        transfer_s = self._gather_s()
+        call_s = CALL_S * (self.gateways > 1)
         seconds = {
             "download": shard * (FLOAT32 / COPY_RATE if self.has_gpus else DOWNLOAD_S),
-            "gather": transfer_s,
-            "encode": self.values * self._encode_s / (self.gateways * self.threads),
+            "gather": self._transfer_s(GATHER_S, GATHER_MESSAGES_S),
+            "encode": self.values * self._encode_s / (self.gateways * self.threads) + call_s,
             "relay": self._relay_s(),
-            "merge": self._merge_s(),
+            "merge": self._merge_s() + call_s,
             "hash": self.values * HASH_S * (self.gateways > 1),
-            "scatter": transfer_s * self.replicas,
+            "scatter": self._transfer_s(SCATTER_S, SCATTER_MESSAGES_S) * self.replicas,
             "upload": shard * (FLOAT32 / COPY_RATE if self.has_gpus else UPLOAD_S),
         }
         return {phase: each * self.scales.get(phase, 1.0) for phase, each in seconds.items()}
@@ -119,15 +123,15 @@ class SyncWork:
         """Whether rank 0 merges a slice of the fragment for all islands."""
         return self.sync.traits.shared_anchor and not self.transport.uses_hub and has_owners(self.sync)
 
-    def _gather_s(self) -> float:
-        """A gateway receives its part from all ranks, and sends its own shard to the other gateways."""
+    def _transfer_s(self, byte_s: float, messages_s: float) -> float:
+        """A gateway gathers its part from all ranks, and sends its own shard to the others. A scatter is the reverse."""
         if self.ranks == 1:
             return 0.0
         part = FLOAT32 * self.values / self.gateways
         kept = part / self.ranks
         received = part - kept
         sent = kept * (self.gateways - 1)
-        return max((received + sent) * GLOO_S + kept * COPY_S, received / self.node_rate)
+        return messages_s + max((received + sent) * byte_s + kept * COPY_S, received / self.node_rate)
 
     def _relay_s(self) -> float:
         """Rank 0 collects the island's payload, and then hands the gateways the peers' payloads or one result."""
@@ -137,7 +141,7 @@ class SyncWork:
         has_result = self.transport.uses_hub or self._is_owner
         nbytes = self.values * (up + down if has_result else up * self.sync.num_islands)
         remote = nbytes * (1 - 1 / self.gateways)
-        return max(remote * GLOO_S + (nbytes - remote) * COPY_S, remote / self.node_rate)
+        return max(remote * RELAY_S + (nbytes - remote) * COPY_S, remote / self.node_rate)
 
     def _merge_s(self) -> float:
         sync = self.sync
