@@ -591,3 +591,29 @@ def test_a_run_of_release_1_0_0_can_be_branched():
     assert [event["step"] for event in inner] == list(range(9, 17))
     last = events(Path("outputs/tiny/island-0"), "inner")[-1]
     assert inner[-1]["lr"] < last["lr"] / 4 and inner[0]["loss"] < last["loss"] + 0.3
+
+
+def test_a_line_of_branches_weighs_the_held_out_loss_as_its_run(capsys):
+    Path("main.toml").write_text(MAIN.replace("validation.enable = false", "validation.enable = true"))
+    written = branch("--cooldown 320")["data"]["sources"]
+    assert [(one["weight"], one["held_out_weight"]) for one in written] == [(0, 1), (1, 1)]
+    train("anneal.toml")
+    capsys.readouterr()
+    assert dispatch(["eval", "outputs/anneal", "--json"]) == 0
+    scored = json.loads(capsys.readouterr().out)
+    mean = sum(one["loss"] for one in scored["sources"].values()) / 2
+    validated = events(Path("outputs/anneal/island-0"), "validation")[-1]
+    assert [scored["loss"], validated["loss"]] == pytest.approx([mean, mean], rel=1e-5)
+
+    assert dispatch(["branch", "anneal.toml", "--cooldown", "320", "--output", "second.toml"]) == 0
+    assert [one.held_out_weight for one in load_config("second.toml").config.data.sources] == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("setting", "sequences"), [("sequences = 33", 17), ("freq = 5", 128), ("steps = 2", 0)]
+)
+def test_longer_sequences_validate_on_as_many_tokens(setting, sequences):
+    validation = f"validation = {{ enable = true, {setting} }}"
+    Path("main.toml").write_text(MAIN.replace("validation.enable = false", validation))
+    branch("--cooldown 320 --seq-len 32")
+    assert load_config("anneal.toml").config.validation.sequences == sequences

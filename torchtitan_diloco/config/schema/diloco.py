@@ -80,6 +80,9 @@ class DataSource:
     """A number relative to the other sources, of which 0 disables the source; a share of all samples, such as "30%"; or
     "tokens", which is the source's size divided by the mean size of such sources. The sources without a share divide the
     rest. If none has a number above 0, the default is "tokens". Otherwise a new run needs the key in every source."""
+    held_out_weight: Annotated[float | None, AT_LEAST_0] = None
+    """The source's weight in the mean held-out loss, relative to the others. `branch` writes it, so that a branch keeps the
+    mean of its run. If one source has this key, those without it count as 0; absent in all = `weight`."""
     prepare_from: str = ""
     """The input from which `data prepare FILE`, or else the first job that needs it, makes `path`: a file, a folder,
     a pattern, "hf://datasets/OWNER/NAME@COMMIT/FILES" or "bundled:kjv"; "" = `path` must exist."""

@@ -28,7 +28,7 @@ from torchtitan_diloco.data.reading.samples import (
     reopen,
     require_embeddings,
 )
-from torchtitan_diloco.data.reading.source_weights import held_out_count
+from torchtitan_diloco.data.reading.source_weights import held_out_count, written_held_out_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.megatron import is_megatron
@@ -197,6 +197,8 @@ class HeldOutSet:
     """See `reopen`."""
     temperature: float | None = None
     """``data.temperature``, on which the weights of the ``sources`` depend."""
+    has_optional_sources: bool = False
+    """See ``DataConfig``. It matters only if the ``sources`` have a ``held_out_weight``."""
 
     @classmethod
     def of(cls, config: RunConfig) -> "HeldOutSet | None":
@@ -213,6 +215,7 @@ class HeldOutSet:
                 sequences=config.validation.sequences,
                 placement=held_out_placement(config),
                 temperature=config.data.temperature,
+                has_optional_sources=config.data.has_optional_sources,
             )
         return None
 
@@ -252,9 +255,7 @@ class HeldOutSet:
         limit = limit or self.sequences
         if not limit or limit >= sum(map(len, parts)):
             return {name: part for name, part in named if len(part)}
-        required = [
-            pair for pair, table in zip(named, tables, strict=True) if not is_optional(self.known, table.path)
-        ]
+        required = [pair for pair, is_extra in zip(named, self._on_top(tables), strict=True) if not is_extra]
         counts = {name: min(len(part), max(1, limit // max(1, len(required)))) for name, part in named}
         # A small source leaves the rest of its share to the larger ones. Islands may list sources in different orders.
         ordered = sorted(required, key=lambda pair: (len(pair[1]), pair[1].digest))
@@ -266,6 +267,12 @@ class HeldOutSet:
             for name, part in named
             if len(part)
         }
+
+    def _on_top(self, tables: Sequence[DataSource]) -> list[bool]:
+        """Return which sources are sampled on top of the limit. In a branch, those are the optional ones of its run."""
+        if written := written_held_out_weights(tables):
+            return [self.has_optional_sources and not weight for weight in written]
+        return [is_optional(self.known, table.path) for table in tables]
 
 
 def batches(

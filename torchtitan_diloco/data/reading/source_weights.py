@@ -37,6 +37,20 @@ def weights_of(
     return list(as_numbers(dict(enumerate(wanted))).values())
 
 
+def written_held_out_weights(sources: Sequence[DataSource]) -> list[float] | None:
+    """Return each source's ``held_out_weight``, or None if the mean held-out loss goes by their `weights_of`."""
+    if all(source.held_out_weight is None for source in sources):
+        return None
+    return [source.held_out_weight or 0.0 for source in sources]
+
+
+def held_out_weights(
+    sources: Sequence[DataSource], sequences: Sequence[int], temperature: float | None = None
+) -> list[float]:
+    """Return each source's weight in the mean held-out loss. The arguments are those of `weights_of`."""
+    return written_held_out_weights(sources) or weights_of(sources, sequences, temperature)
+
+
 def stored_sizes(config: RunConfig) -> list[int]:
     """Return the `stored_sequences` of each source that is weighed by its size. All count as 1 if one is unknown."""
     data = config.data

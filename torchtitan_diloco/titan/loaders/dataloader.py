@@ -34,7 +34,7 @@ from torchtitan_diloco.data.reading.samples import (
     reopen,
     require_embeddings,
 )
-from torchtitan_diloco.data.reading.source_weights import wanted_weights_of
+from torchtitan_diloco.data.reading.source_weights import wanted_weights_of, written_held_out_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Picks, Source, check_streams
 from torchtitan_diloco.data.reading.walk import LeaseWalk, ReadAhead, Walk
 from torchtitan_diloco.errors import UserError
@@ -275,6 +275,8 @@ class CorpusDataLoader(BaseDataLoader):
         """Return the weights of the held-out loss: those of the file, which no stage, amendment or cap changes."""
         tables = self._config.sources
         names = source_names(tables)
+        if written := written_held_out_weights(tables):
+            return dict(zip(names, written, strict=True))
         weights = as_numbers(self._wanted)
         return {name: weights.get(table.path, 0.0) for name, table in zip(names, tables, strict=True)}
 

@@ -18,7 +18,7 @@ from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
 from torchtitan_diloco.data.reading.samples import recorded_placement
-from torchtitan_diloco.data.reading.source_weights import weights_of
+from torchtitan_diloco.data.reading.source_weights import held_out_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
@@ -84,7 +84,7 @@ def evaluate_mixture(
 def _weights(data: HeldOutSet, tokenizer: Path, seq_len: int) -> dict[str, float]:
     """Return the weight of each source by name, as in the run's validations."""
     sizes = [len(whole) for whole in data.wholes(tokenizer, seq_len)]
-    weights = weights_of(data.sources, sizes, data.temperature)
+    weights = held_out_weights(data.sources, sizes, data.temperature)
     return dict(zip(source_names(data.sources), weights, strict=True))
 
 

@@ -30,6 +30,7 @@ def lengthen_sequences(draft: BranchDraft, point: BranchPoint, length: int) -> N
     )
     _extend_model(draft, length)
     _shrink_batches(draft, length // before)
+    _shrink_validation(draft, before, length)
 
 
 def _join_rows(draft: BranchDraft, length: int) -> None:
@@ -91,3 +92,12 @@ def _shrink_batches(draft: BranchDraft, factor: int) -> None:
         draft.remarks.append(
             f"A rank's batch has {factor // divisor} times the tokens of the run's; check its memory with `plan`."
         )
+
+
+def _shrink_validation(draft: BranchDraft, before: int, length: int) -> None:
+    """Let a validation score as many tokens as in the run. ``validation.steps`` follows the batches."""
+    key = "validation.sequences"
+    views = [draft.run, *(for_island(draft.run, island) for island in draft.run.table_ids)]
+    if all(view.validation.sequences for view in views):  # it may be a default
+        draft.put(key, draft.run.validation.sequences)
+    draft.change(key, lambda count: -(-count * before // length))

@@ -46,8 +46,9 @@ _DERIVED = {
     "checkpoint": "folder initial_load_path initial_load_model_only initial_load_mixture",
     "metrics": "save_tb_folder",
     "profiling": "save_traces_folder save_memory_snapshot_folder",
+    "validation": "sequences",
     "data": "temperature sources",
-    "data.sources": "weight seq_len",
+    "data.sources": "weight held_out_weight seq_len",
     "": "stages",
     "stages": "weights",
     "island": "port",
@@ -89,7 +90,7 @@ _INHERITED = {
     "metrics": "log_freq enable_tensorboard disable_color_printing save_for_all_ranks enable_wandb",
     "profiling": "enable_profiling profile_freq profiler_active profiler_warmup profiler_repeat profiler_skip_first "
     "profiler_skip_first_wait enable_memory_snapshot memory_snapshot_freq memory_snapshot_max_entries",
-    "validation": "enable dataset dataset_path freq steps sequences",
+    "validation": "enable dataset dataset_path freq steps",
     "validation.dataloader": "num_workers persistent_workers pin_memory prefetch_factor",
     "debug": "seed deterministic deterministic_warn_only moe_force_load_balance detect_anomaly spmd_typechecking "
     "enable_structured_logging structured_logs_mb pace_step_seconds emulate_bfloat16 dump_sends inject_faults",

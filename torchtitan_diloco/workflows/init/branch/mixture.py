@@ -8,6 +8,8 @@ from torchtitan_diloco.config.parsing.reader import island_configs
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stages import stage_names, tables_of, written_plan, wrong_shares
+from torchtitan_diloco.data.reading.branches import recorded_corpora
+from torchtitan_diloco.data.reading.source_weights import held_out_weights
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.history.amendments import FILE_PLAN, WEIGHTS
 from torchtitan_diloco.outer.history.stages import plan_in_effect
@@ -60,7 +62,9 @@ def set_mixture(draft: BranchDraft, point: BranchPoint, given: str | None, *, ke
     if is_amended:
         draft.put("checkpoint.initial_load_mixture", False)
     if is_amended or given is not None:
-        _write_weights(draft, by_name)
+        _write_weights(draft, "weight", by_name)
+        draft.drop("data.temperature")  # the weights include its effect
+        _keep_held_out_mean(draft, view, point)
     remark = f"It trains on {describe_weights(weighed(by_name))}"
     if view.data.max_epochs:
         remark += " as far as data.max_epochs allows"
@@ -88,8 +92,8 @@ def _later_stages(run: RunConfig, point: BranchPoint, *, with_weights: bool) -> 
     return tables
 
 
-def _write_weights(draft: BranchDraft, weights: Mapping[str, Weight]) -> None:
-    """Give the sources of all islands these weights, which go by the names that one of them has."""
+def _write_weights(draft: BranchDraft, key: str, weights: Mapping[str, Weight]) -> None:
+    """Give the sources of all islands these weights as ``key``. They go by the names that one of the islands has."""
     for table, config in draft.written(SOURCES):
         names = stage_names(config.data.sources)
         # Sites may keep the same corpora under other names, in the same order.
@@ -100,15 +104,29 @@ def _write_weights(draft: BranchDraft, weights: Mapping[str, Weight]) -> None:
                 )
             names = list(weights)
         for written, name in zip(table["sources"], names, strict=True):
-            written["weight"] = weights[name]
-    draft.drop("data.temperature")  # the weights include its effect
+            written[key] = weights[name]
+
+
+def _keep_held_out_mean(draft: BranchDraft, run: RunConfig, point: BranchPoint) -> None:
+    """Write the weights of the run's mean held-out loss, which would otherwise follow the branch's mixture."""
+    data = run.data
+    if not data.held_out:
+        return
+    corpora = recorded_corpora(point, data.paths)
+    sizes = [corpora[path]["sequences"] if path in corpora else 0 for path in data.paths]
+    weights = held_out_weights(data.sources, sizes if any(sizes) else [1] * len(sizes), data.temperature)
+    _write_weights(draft, "held_out_weight", dict(zip(stage_names(data.sources), weights, strict=True)))
 
 
 def _drop_unread_sources(draft: BranchDraft) -> None:
     """Remove the sources that were only listed for a later stage, so that the sites need not have them."""
     for table, config in draft.written(SOURCES):
         pairs = zip(table["sources"], config.data.sources, strict=True)
-        table["sources"] = [written for written, source in pairs if source.weight or written["weight"]]
+        table["sources"] = [
+            written
+            for written, source in pairs
+            if source.weight or source.held_out_weight or written["weight"]
+        ]
 
 
 def _recording_island(run: RunConfig, point: BranchPoint) -> RunConfig:
