@@ -8,6 +8,8 @@ from torchtitan_diloco.errors import UserError
 
 ISLAND = "DILOCO_ISLAND"
 """Both entry points read it. `run` and the Slurm job script remove it, because they choose each island's id themselves."""
+OWN_ID = f"give this process an island.id of its own with the variable {ISLAND}"
+"""The remedy for a second process of one island. A process that has been given no id is island 0."""
 _ID = "island.id"
 
 

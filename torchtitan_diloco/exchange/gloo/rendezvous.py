@@ -12,6 +12,7 @@ from typing import Any
 
 import httpx
 
+from torchtitan_diloco.config.island_variable import OWN_ID
 from torchtitan_diloco.config.run_defaults import RunDefaults
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import OtherDefaults, Resumable, RunEnded, UserError, drop_tracebacks
@@ -271,9 +272,9 @@ class Rendezvous:
                 begun = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(holder.started))
                 raise UserError(
                     f"island.id: island {me.island} is in this run already, at {holder.url} since {begun}, and "
-                    "alive; give this process an island.id of its own, or stop the other process first"
+                    f"alive; {OWN_ID}, or stop the other process first"
                 )
-            why = f"an earlier incarnation of this island, at {holder.url}, to end"
+            why = f"an earlier incarnation of this island, at {holder.url}, to end; if that is another site, {OWN_ID}"
             self._pause(Waiting((me.island,), since, why), RETRY_S)
 
     def _client(self, peer: Peer, timeout_s: float) -> PeerClient:

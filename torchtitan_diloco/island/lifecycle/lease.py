@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from torchtitan_diloco.config.island_variable import OWN_ID
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.store.events import write_json
 from torchtitan_diloco.store.folder import IslandPaths
@@ -143,7 +144,7 @@ class Lease:
             return
         raise LeaseHeld(
             f"island.id: island {self._island} in {self._path.parent} is held by {holder}; stop that process, wait "
-            "for it to exit, or give this process an island.id of its own"
+            f"for it to exit, or {OWN_ID}"
         )
 
     def _evict(self, holder: Holder, say: Callable[[str], None]) -> None:

@@ -81,7 +81,7 @@ def test_a_second_copy_on_this_machine_is_refused_and_writes_nothing(
     first = lease(tmp_path, "first")
     first.take(never)
     sentence = r"^island\.id: island 3 in \S+ is held by process \d+ on \S+, Slurm job 77 of leonardo, since 20\S+ \S+ UTC"
-    with pytest.raises(LeaseHeld, match=sentence):
+    with pytest.raises(LeaseHeld, match=f"{sentence}.* DILOCO_ISLAND$"):
         lease(tmp_path, "second").take(never)
     assert holder(tmp_path)["incarnation"] == "first" and len(list(tmp_path.iterdir())) == 1
     first.release()
