@@ -617,3 +617,18 @@ def test_longer_sequences_validate_on_as_many_tokens(setting, sequences):
     Path("main.toml").write_text(MAIN.replace("validation.enable = false", validation))
     branch("--cooldown 320 --seq-len 32")
     assert load_config("anneal.toml").config.validation.sequences == sequences
+
+
+def test_eval_scores_the_origin_at_the_length_of_its_branch(capsys):
+    branch("--cooldown 320 --seq-len 32")
+    counts = []
+    for file in ("main.toml", "anneal.toml"):
+        capsys.readouterr()
+        assert dispatch(["eval", "anneal.origin", "--config", file, "--json"]) == 0
+        sources = json.loads(capsys.readouterr().out)["sources"]
+        counts.append({name: one["tokens"] for name, one in sources.items()})
+    assert counts[0] == counts[1]
+
+    Path("other.toml").write_text(MAIN.replace("seq_len = 16", "seq_len = 32"))
+    assert dispatch(["eval", "anneal.origin", "--config", "other.toml"]) == 2
+    assert "was trained on sequences of 16 tokens" in printed(capsys)

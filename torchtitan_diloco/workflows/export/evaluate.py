@@ -2,6 +2,7 @@
 
 import json
 import logging
+from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import islice, takewhile
 from pathlib import Path
@@ -15,9 +16,10 @@ from torchtitan_diloco.config.schema.catalog import lacks_tokenizer_files, own_t
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.stages import source_names
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.data.divided.index import typical_part
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
-from torchtitan_diloco.data.reading.samples import recorded_placement
+from torchtitan_diloco.data.reading.samples import StandIn, open_samples, recorded_placement
 from torchtitan_diloco.data.reading.source_weights import held_out_weights
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_token_source
@@ -71,14 +73,49 @@ def evaluate_mixture(
         known = {path: one for path, one in settings.get(CORPORA, {}).items() if path in retired}
         placement = recorded_placement(settings or {"data": asdict(config.data)})
         data = replace(data, placement=placement, known=known)
+    as_trained = data
+    trained_length = settings.get("training", {}).get("seq_len", config.training.seq_len)
+    if data.share and trained_length != config.training.seq_len:
+        as_trained = _with_row_lengths(checkpoint, data, config.training.seq_len, trained_length)
+        data = _at_length(as_trained, tokenizer, config.training.seq_len, trained_length)
     parts = data.open(tokenizer, config.training.seq_len, model.spec.model.vocab_size)
     with reading(checkpoint):
         if data.share:
-            _require_held_out(checkpoint, data, tokenizer, config.training.seq_len, settings)
+            _require_held_out(checkpoint, as_trained, tokenizer, trained_length, settings)
         scorer = Scorer(config, model.global_parameters(checkpoint))
     sample = data.sample(parts, limit)
     sources = {name: Score(*scorer.loss(batches([part], batch_size))) for name, part in sample.items()}
     return mixture_score(sources, _weights(data, tokenizer, config.training.seq_len)), sources
+
+
+def _with_row_lengths(
+    checkpoint: Checkpoint, data: HeldOutSet, seq_len: int, trained_length: int
+) -> HeldOutSet:
+    """Return the set with sources that open at either length. Raises UserError if a corpus does not fit both."""
+    sources = [replace(source, seq_len=source.row_length(seq_len)) for source in data.sources]
+    for source in sources:
+        rows = source.row_length(seq_len)
+        if trained_length % rows and not is_token_source(typical_part(source.path)):
+            raise UserError(
+                f"training.seq_len: {checkpoint.folder} was trained on sequences of {trained_length} tokens, so its "
+                f"held-out text cannot be found in {source.path}, which has rows of {rows}; give the source the run's "
+                "corpus and its seq_len, or give a separate corpus (--data)"
+            )
+    return replace(data, sources=sources)
+
+
+def _at_length(data: HeldOutSet, tokenizer: Path, seq_len: int, trained_length: int) -> HeldOutSet:
+    """Return the tokens that a run has held out as sequences of ``seq_len``, as a branch of that length has them."""
+    first_length = data.placement.seq_len or trained_length
+    known = dict(data.known)
+    # The record identifies the sources of weight 0 at the run's length.
+    for source, whole in zip(data.sources, data.wholes(tokenizer, trained_length), strict=True):
+        if source.path in known and not isinstance(whole, StandIn):
+            with suppress(UserError):  # it is shorter than one sequence
+                joined = open_samples(replace(source, share=""), tokenizer, seq_len)
+                known[source.path] = known[source.path] | {"digest": joined.digest, "sequences": len(joined)}
+    placement = replace(data.placement, seq_len=None if first_length == seq_len else first_length)
+    return replace(data, placement=placement, known=known)
 
 
 def _weights(data: HeldOutSet, tokenizer: Path, seq_len: int) -> dict[str, float]:
@@ -102,8 +139,9 @@ def _require_held_out(
     training = [split(whole, data.share, data.placement)[0] for whole in opened]
     names = tuple(part.digest[:NAME_LENGTH] for part in training)
     # A branch carries the positions of sources that it has dropped, so the record decides if there is one.
+    # The file of a branch may in turn lack some of its origin's sources.
     saved = {one["digest"] for one in settings.get(CORPORA, {}).values()}
-    is_recorded = {whole.digest for whole in opened} == saved and settings["data"]["held_out"] == data.share
+    is_recorded = {whole.digest for whole in opened} <= saved and settings["data"]["held_out"] == data.share
     if not (is_recorded or all(stream.startswith(names) for stream in json.loads(state[POSITIONS]))):
         raise UserError(
             f"data.held_out: {checkpoint.folder} was not trained with {data.share} of these sources held out; give the "
