@@ -632,3 +632,10 @@ def test_eval_scores_the_origin_at_the_length_of_its_branch(capsys):
     Path("other.toml").write_text(MAIN.replace("seq_len = 16", "seq_len = 32"))
     assert dispatch(["eval", "anneal.origin", "--config", "other.toml"]) == 2
     assert "was trained on sequences of 16 tokens" in printed(capsys)
+
+
+def test_validate_adds_the_origins_epochs_to_those_of_a_cooldown(capsys):
+    branch("--cooldown 320")
+    assert dispatch(["validate", "anneal.toml"]) == 0
+    line = r"Source web: 0% of all tokens, 0 epochs of its [\d,]+ tokens, 0\.\d+ with those of the origin"
+    assert re.search(line, printed(capsys))

@@ -215,3 +215,17 @@ def test_a_source_of_weight_0_may_come_later_only_with_elastic_data(run_file, ca
     assert "bring it here before the run gives it weight" in validated(capsys, run_file(sources))
     with_shards = run_file(sources, 'data.assignment = "shards"')
     assert "gone does not exist, and is needed" in validated(capsys, with_shards)
+
+
+@pytest.mark.parametrize(
+    ("more", "line"),
+    [
+        ("", "30% of all tokens, its size is not"),
+        ("data.max_epochs = 2", "30% by its weight, before data.max_epochs"),
+    ],
+)
+def test_a_written_share_is_shown_before_the_data_is_prepared(run_file, capsys, more, line):
+    shown = validated(
+        capsys, run_file({"web": '"tokens"', "code": '"30%"'}, more, "steps = 10, tokens = 160")
+    )
+    assert f"Source code: {line}" in shown and "Source web: its share follows the sizes" in shown

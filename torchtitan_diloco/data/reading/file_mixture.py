@@ -64,15 +64,30 @@ def origin_progress(config: RunConfig) -> Progress:
 
     The branch's checkpoints keep it, since the origin may be pruned. Those of release 1.1.0 lack it.
     """
-    views = [view for view in (config, *island_configs(config)) if view.checkpoint.initial_load_path]
-    if not (config.data.max_epochs and views):
+    if not (config.data.max_epochs and _views_with_origin(config)):
         return Progress()
-    from torchtitan_diloco.data.reading.branches import keeps_step, tokens_read  # slow: imports Arrow
-    from torchtitan_diloco.data.reading.samples import saved_settings
-    from torchtitan_diloco.store.branch_point import BranchPoint
+    from torchtitan_diloco.data.reading.samples import saved_settings  # slow: imports Arrow
 
     if saved := list(saved_settings(config)):
         return _recorded_progress(saved)
+    return _progress_in_origin(config)
+
+
+def read_by_origin(config: RunConfig) -> Mapping[str, float]:
+    """Return the tokens that a branch's origin has read of each source, with or without caps, if this machine knows."""
+    return origin_progress(config).read or _progress_in_origin(config).read
+
+
+def _views_with_origin(config: RunConfig) -> list[RunConfig]:
+    return [view for view in (config, *island_configs(config)) if view.checkpoint.initial_load_path]
+
+
+def _progress_in_origin(config: RunConfig) -> Progress:
+    if not (views := _views_with_origin(config)):
+        return Progress()
+    from torchtitan_diloco.data.reading.branches import keeps_step, tokens_read  # slow: imports Arrow
+    from torchtitan_diloco.store.branch_point import BranchPoint
+
     for view in filter(keeps_step, views):
         folder = Path(view.checkpoint.initial_load_path or "")
         with suppress(UserError):  # the island that loads it reports damage

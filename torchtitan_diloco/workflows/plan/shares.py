@@ -14,7 +14,7 @@ from torchtitan_diloco.config.schema.ranges import PERCENTILES
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.schema.semi_sync import merge_weight
 from torchtitan_diloco.config.stages import source_names, stage_names, written_plan
-from torchtitan_diloco.data.reading.file_mixture import file_mixture
+from torchtitan_diloco.data.reading.file_mixture import file_mixture, read_by_origin
 from torchtitan_diloco.data.reading.source_weights import (
     are_weights_known,
     stored_sequences,
@@ -23,7 +23,7 @@ from torchtitan_diloco.data.reading.source_weights import (
 from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.history.mixing import PlannedMixture
 from torchtitan_diloco.outer.history.stages import Mixture, mean_share, mixtures
-from torchtitan_diloco.outer.history.weights import describe_weights
+from torchtitan_diloco.outer.history.weights import describe_weights, is_share
 from torchtitan_diloco.outer.quorum import low_weight_warning, weights
 from torchtitan_diloco.outer.samples.assignment import expand
 from torchtitan_diloco.slurm.job import Job
@@ -160,12 +160,16 @@ class SourceUse:
         share: Of all tokens that the islands read; None if the weights follow sizes that are not known here.
         tokens: The size of the part that is trained on; None if the corpus is not on this machine.
         epochs: Those of its most often read shards; None without ``share`` or ``tokens``.
+        origin_epochs: Those that the origin of a cooldown has read, which ``epochs`` leaves out; 0 if unknown.
+        written_share: The source's weight in the file if that is a share, such as "30%".
     """
 
     path: str
     share: float | None
     tokens: int | None
     epochs: float | None
+    origin_epochs: float = 0.0
+    written_share: str = ""
 
 
 @dataclass(slots=True)
@@ -178,6 +182,9 @@ class _Corpus:
     path: str
     tokens: int | None
     reads: list[tuple[float, Sequence[int]]] = field(default_factory=list)
+    read_by_origin: float = 0.0
+    written_share: str = ""
+    has_fixed_share: bool = True
 
 
 def source_uses(
@@ -194,6 +201,7 @@ def source_uses(
     are_all_known = True
     corpora: dict[str, list[_Corpus]] = defaultdict(list)
     first = source_names(views[0][0].data.sources)
+    earlier = read_by_origin(views[0][0]) if config.training.cooldown_tokens else {}
     for view, tokens in views:
         sources = view.data.sources
         names = source_names(sources)
@@ -201,17 +209,29 @@ def source_uses(
             names = first  # the same corpora under other names
         are_all_known &= are_weights_known(view.data, [sequences[each.path] for each in sources])
         mixture = source_shares(view, adopted if view.data.paths == config.data.paths else None)
+        in_stages = stage_names(sources)
         for number, source in enumerate(sources):
             corpus = _find(corpora[names[number]], source.path, training_tokens(sequences[source.path], view))
             corpus.reads.append((mixture[number] * tokens, _shards(source, view.data.shards)))
+            corpus.read_by_origin = corpus.read_by_origin or earlier.get(in_stages[number], 0.0)
+            corpus.written_share = str(source.weight) if is_share(source.weight) else ""
+            corpus.has_fixed_share &= not adopted and _has_fixed_share(source, in_stages[number], view)
     found = [each for namesakes in corpora.values() for each in namesakes]
-    if not are_all_known:
-        return [SourceUse(each.path, None, each.tokens, None) for each in found]
     total = sum(tokens for _, tokens in views) or 1
-    return [
-        SourceUse(each.path, sum(read for read, _ in each.reads) / total, each.tokens, _epochs(each, config))
-        for each in found
-    ]
+    uses = []
+    for each in found:
+        is_known = are_all_known or each.has_fixed_share
+        share = sum(read for read, _ in each.reads) / total if is_known else None
+        epochs = _epochs(each, config) if is_known else None
+        origin_epochs = each.read_by_origin / each.tokens if each.tokens else 0.0
+        uses.append(SourceUse(each.path, share, each.tokens, epochs, origin_epochs, each.written_share))
+    return uses
+
+
+def _has_fixed_share(source: DataSource, name: str, config: RunConfig) -> bool:
+    """Return whether the file gives a source a share in all stages, which no cap can change."""
+    staged = (stage.weights[name] for stage in config.stages if stage.weights and name in stage.weights)
+    return not config.data.max_epochs and all(map(is_share, [source.weight, *staged]))
 
 
 def _shards(source: DataSource, count: int) -> Sequence[int]:
@@ -295,6 +315,12 @@ def _batch_tokens(view: RunConfig, file: Path | None) -> int:
 
 def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
     for each in uses:
+        if each.share is None and each.written_share:
+            yield (
+                f"Source {each.path}: {each.written_share} by its weight, before data.max_epochs and stages, whose "
+                "effect needs sizes that are not known here"
+            )
+            continue
         if each.share is None:
             yield f"Source {each.path}: its share follows the sizes of the sources, which are not all known here"
             continue
@@ -303,6 +329,8 @@ def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
             if each.epochs is None
             else f"{_count(each.epochs)} epochs of its {each.tokens:,} tokens"
         )
+        if each.epochs is not None and each.origin_epochs:
+            size += f", {_count(each.epochs + each.origin_epochs)} with those of the origin"
         yield f"Source {each.path}: {100 * each.share:.3g}% of all tokens, {size}"
 
 
