@@ -605,7 +605,7 @@ def test_a_line_of_branches_weighs_the_held_out_loss_as_its_run(capsys):
     validated = events(Path("outputs/anneal/island-0"), "validation")[-1]
     assert [scored["loss"], validated["loss"]] == pytest.approx([mean, mean], rel=1e-5)
 
-    assert dispatch(["branch", "anneal.toml", "--cooldown", "320", "--output", "second.toml"]) == 0
+    branch("--step 40 --cooldown 320 --output second.toml", "anneal.toml")
     assert [one.held_out_weight for one in load_config("second.toml").config.data.sources] == [1, 1]
 
 
@@ -639,3 +639,14 @@ def test_validate_adds_the_origins_epochs_to_those_of_a_cooldown(capsys):
     assert dispatch(["validate", "anneal.toml"]) == 0
     line = r"Source web: 0% of all tokens, 0 epochs of its [\d,]+ tokens, 0\.\d+ with those of the origin"
     assert re.search(line, printed(capsys))
+
+
+@pytest.mark.slow
+def test_eval_scores_an_origin_that_is_a_checkpoint_within_its_context_length(capsys):
+    Path("short.toml").write_text(MAIN.replace("dim = 32", "dim = 32, max_seq_len = 16"))
+    train("short.toml", "--training.tokens=768")
+    branch("--step 20 --cooldown 320 --seq-len 32", "short.toml")
+    assert dispatch(["eval", "anneal.origin"]) == 0
+    assert "held-out loss at step 20" in printed(capsys)
+    assert dispatch(["eval", "anneal.origin", "--config", "anneal.toml"]) == 2
+    assert "exceeds the model's context length" in printed(capsys)

@@ -1,6 +1,7 @@
 """Select a checkpoint, a milestone or a mean of milestones to export, and read its global parameters."""
 
 import json
+import os
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -129,7 +130,7 @@ def newest(
 ) -> Checkpoint:
     """Return the checkpoint with the most progress, optionally restricted to an island and a step.
 
-    If no checkpoint matches, a milestone can. With ``hub``, only the hub's milestones do. ``run`` may also be a milestone.
+    If no checkpoint matches, a milestone can. With ``hub``, only the hub's milestones do. ``run`` may also be a single state.
 
     Raises:
         UserError: Nothing matches; the message lists the alternatives.
@@ -191,6 +192,8 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
             return _with_fallback(_of_milestone(None, read_milestone(run)), None)
         except ValueError as error:
             raise UserError(f"RUN: the milestone {run} cannot be used: {error}") from None
+    if os.path.isfile(StepPaths(run).commit_marker):  # such as the origin of a branch
+        return _single_checkpoint(run, has_choice=island is not None or step is not None or hub)
     found, kept = stored_states(run, config, island, hub)
     # Use save order: after a rewind, a higher step may belong to discarded history.
     fitting: dict[int | None, Checkpoint] = {}
@@ -205,6 +208,16 @@ def _select(run: Path, config: RunConfig, island: int | None, step: int | None, 
     raise UserError(
         f"--step: {_whose(run, island, hub)} has no checkpoint of step {step}; available steps: {steps}"
     )
+
+
+def _single_checkpoint(folder: Path, *, has_choice: bool) -> Checkpoint:
+    if has_choice:
+        raise UserError(f"RUN: {folder} is a single checkpoint; remove --island, --step and --hub")
+    try:
+        marker = commit_marker.read_marker(folder)
+    except ValueError as error:
+        raise UserError(f"RUN: the checkpoint {folder} cannot be used: {error}") from None
+    return Checkpoint(None, marker.step, folder, marker.files, _outer(folder))
 
 
 def stored_states(
