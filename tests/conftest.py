@@ -161,17 +161,6 @@ def forget_failed_threads() -> None:
 
 
 @pytest.fixture(autouse=True)
-def keep_commands_forkable() -> Iterator[None]:
-    """Undo what a test or its imports have done to the variables that a forked command cannot change."""
-    before = {name: value for name, value in os.environ.items() if name.startswith(fork_server.READ_AT_START)}
-    yield
-    for name in [name for name in os.environ if name.startswith(fork_server.READ_AT_START)]:
-        if name not in before:
-            del os.environ[name]
-    os.environ.update(before)
-
-
-@pytest.fixture(autouse=True)
 def forget_log_streams() -> Iterator[None]:
     """Remove the handlers that a command has given the root logger, since pytest closes the streams that it captures."""
     yield
