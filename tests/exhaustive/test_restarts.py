@@ -61,6 +61,7 @@ def straight(corpus: Path, tmp_path_factory: pytest.TempPathFactory) -> Run:
         return run(corpus, tmp_path_factory.mktemp("straight"), 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_a_run_that_is_stopped_twice_ends_with_the_bits_of_one_that_was_not(
     moment: Moment, straight: Run, corpus: Path, tmp_path: Path

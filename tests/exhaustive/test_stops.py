@@ -106,6 +106,7 @@ def uncommitted(trainers: list[DiLoCoTrainer]) -> int:
     return sum(max(0, end - outer.positions.get(name, 0)) for name, end in read.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [3, *slow(8), *sweep(20)])
 def test_kill_9_of_all_islands_costs_at_most_the_steps_since_the_last_checkpoint(
     count: int, corpus: Path, tmp_path: Path

@@ -43,6 +43,7 @@ def test_the_registry_holds_every_recipe_without_island_tables():
     assert all(callable(getattr(config_registry, name)) for name in shipped)
 
 
+@pytest.mark.ci
 def test_changes_apply_on_top_of_the_shipped_file_and_what_derives_from_them_follows(parse):
     changes = {"island.id": 2, "semi_sync.num_islands": 3, "semi_sync.sync_every": 7, "training.steps": 9}
     config = parse("quickstart", changes=changes)
@@ -67,13 +68,14 @@ def test_missing_input_is_reported_in_one_line(parse, capsys):
     assert line.startswith("error: ") and "assets/hf/Llama-3.1-8B" in line
 
 
+@pytest.mark.ci
 def test_a_change_of_a_compared_key_reaches_the_other_islands(parse):
     key = "semi_sync.merge.ties_density"
     assert parse("quickstart").agreement[key] == 0.1
     assert parse("quickstart", changes={key: 0.5}).agreement[key] == 0.5
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_earlier_run_in_a_folder_that_a_flag_names_keeps_its_held_out_samples(parse, tmp_path):
     checkpoint = tmp_path / "checkpoint/step-1"  # from before checkpoints had a model record
     checkpoint.mkdir(parents=True)

@@ -99,6 +99,7 @@ def test_so_it_is_after_a_resume_from_disk(straight: tuple[Seen, Path], tmp_path
         assert rates == resumed.scheduled[step] == there.rates[step], step
 
 
+@pytest.mark.ci
 def test_a_joiner_that_saves_before_its_first_step_still_warms_up(
     straight: tuple[Seen, Path], tmp_path: Path
 ) -> None:
@@ -133,6 +134,7 @@ def test_the_first_forward_of_a_joiner_is_on_the_run_s_weights(
     assert not torch.equal(healed.first, straight[0].first), "its own initial weights are others"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("reached, then", [(9, 11), (10, 12), (14, 13)])
 def test_a_late_joiner_catches_up_after_one_step_but_not_past_its_first_slot(
     reached: int, then: int, straight: tuple[Seen, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -176,6 +176,7 @@ def test_so_does_a_job_that_resumes_in_a_folder_that_a_flag_names(enter, counts)
     assert counts == {"calls": 2 if TITAN_03 else 3, "reads": 1}  # see the next test
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("way", ["job.base", "changed_afterwards"])
 def test_a_second_trainer_needs_a_new_result_of_the_function_but_no_read(enter, counts, monkeypatch, way):
     refusals = [UserError("joined"), OtherDefaults(RunDefaults(edition_1(), DefaultsSource.RUN))]

@@ -172,6 +172,7 @@ def test_a_hung_island_is_left_out_and_one_delta_per_fragment_carries_the_outage
         assert hung.jobs == 1 and run.merged_at[1] > run.clock.now - 1.5 * EVERY
 
 
+@pytest.mark.slow
 def test_an_island_that_always_hangs_exits_after_the_unmerged_timeout(tmp_path):
     with training(tmp_path, step_s=(1.0, 1.0), unmerged_timeout_s=300.0) as run:
         healthy, hung = run.sites
@@ -201,6 +202,7 @@ def test_without_a_budget_a_slow_island_is_no_fault_and_trains_every_step(tmp_pa
         assert {each["tokens"] for each in rounds(run, run.sites[0])[4:]} == {2 * EVERY}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("wakes_after_s", [0.3, 2.0, 30.0])
 def test_a_predecessor_that_wakes_does_not_displace_its_successor(tmp_path, wakes_after_s):
     with training(tmp_path, step_s=(1.0, 1.0)) as run:
@@ -218,7 +220,7 @@ def test_a_predecessor_that_wakes_does_not_displace_its_successor(tmp_path, wake
         run.require_one_history()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_empty_slots_do_not_hide_closed_payload_ports(tmp_path, shape):
     with training(tmp_path, shape, step_s=(1.0, 1.0), unmerged_timeout_s=200.0) as run:
@@ -229,6 +231,7 @@ def test_empty_slots_do_not_hide_closed_payload_ports(tmp_path, shape):
         assert max(run.merged_at.values()) > run.clock.now - 1.5 * EVERY
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_pause_that_all_islands_take_is_no_hang_of_the_last_to_end_it(tmp_path, shape):
     """They validate, save or compile at the same step."""

@@ -120,7 +120,7 @@ def test_the_last_island_resumes_alone_and_a_stale_one_names_it_even_beside_a_ne
     assert training(run, 150) == run.sites and ("not_joined", 0) not in alerts(run)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("run", [4], indirect=True)
 @pytest.mark.parametrize("skew_s, has_lighthouse", [(0, True), (15, True), (0, False)])
 def test_exactly_one_of_the_islands_that_stop_together_resumes_alone(run, skew_s, has_lighthouse):
@@ -253,6 +253,7 @@ def stall_the_disk(run, monkeypatch, seconds):
     monkeypatch.setattr(restart_files, "write_whole", stall)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [4], indirect=True)
 def test_an_island_trains_on_while_its_disk_stalls_and_announces_only_what_is_written(run, monkeypatch):
     primary = run.sites[0].method.loop.session.transport._connection.primary
@@ -277,7 +278,7 @@ def test_an_island_whose_removal_a_stalled_disk_hides_does_not_train(run, monkey
     assert last in training(run, 150)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "run, routes, staying",
     [
@@ -363,6 +364,7 @@ def test_an_island_that_hangs_with_a_heartbeat_is_left_behind(run):
     assert training(run) == run.sites[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [3], indirect=True)
 def test_an_island_that_joins_with_closed_payload_ports_gives_up_its_nodes(run):
     faulty, *healthy = run.sites

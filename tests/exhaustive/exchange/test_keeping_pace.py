@@ -91,6 +91,7 @@ def test_a_site_whose_step_outlasts_an_interval_idles_until_it_is_faster(tmp_pat
         assert min(busy(run, 3)) > 0.9
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("tokens", [100, 107])
 def test_early_sends_give_the_same_adaptive_steps_up_to_the_end_of_a_budget(tmp_path, tokens):
     outer = OuterConfig(adaptive=True, lr=0.8, momentum=0.3)
@@ -114,7 +115,7 @@ def test_after_the_end_neither_a_late_site_nor_a_finished_one_waits(tmp_path):
             assert reason in end[0]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "slowness, settings, island, finding",
     [

@@ -220,6 +220,7 @@ def test_the_overtaken_work_is_lost_without_an_alert_and_one_fork_is_kept(run):
     assert sum(entry["kind"] == "fork" for entry in entries) == 2
 
 
+@pytest.mark.slow
 def test_a_site_whose_overtakings_keep_losing_waits_until_its_user_resets_the_count(run):
     large, small = run.sites
     large.step_s = small.step_s = 1.0
@@ -273,6 +274,7 @@ def test_an_amendment_survives_an_overtaking_and_an_older_one_does_not_return(ru
     assert {alert.kind for alert in find_alerts(read_folders(small.folder)) if alert.active} <= {"site_gone"}
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fragments, overlap", [(1, 0), (2, 2)])
 def test_a_site_does_not_finish_during_an_outage_of_the_lighthouse(tmp_path, fragments, overlap):
     """With one fragment and no overlap, the slot that spends the budget is the last."""

@@ -27,7 +27,7 @@ def test_without_faults_every_slot_commits_once_with_all_islands(islands: int) -
     assert len({a.state.lineage for a in simulation.actors.values()}) == 1
 
 
-@pytest.mark.sample(9)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("islands", [2, 3])
 def test_one_fault_at_every_message_boundary(islands: int, kind: str) -> None:
@@ -109,7 +109,7 @@ def test_a_run_bootstrapped_by_few_gathers_whole_payloads_when_a_fifth_island_co
     assert len({a.state.lineage for a in simulation.actors.values()}) == 1
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_fault_at_some_boundaries_between_owners(kind: str) -> None:
     """In the second slot, when owners have residuals to lose; the full tier goes through all of its boundaries."""
@@ -119,7 +119,7 @@ def test_one_fault_at_some_boundaries_between_owners(kind: str) -> None:
         complete(between_owners(single_fault(boundary.number, kind)))
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("kind", ["drop", "delay", "duplicate"])
 def test_lost_or_late_messages_between_owners_change_no_result(kind: str) -> None:
     """Nor do several tries of one slot move a residual: the bits after it are those of a run without faults."""
@@ -132,6 +132,7 @@ def test_lost_or_late_messages_between_owners_change_no_result(kind: str) -> Non
         assert {a.state.lineage for a in faulty.actors.values()} == {expected}, boundary
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(10))
 def test_random_schedules_with_owners(seed: int) -> None:
     """A sample; the integration tier draws others at every run."""

@@ -71,6 +71,7 @@ def test_after_a_purge_the_queued_site_repeats_the_rollback_and_keeps_the_correc
     run.require_undone(queued.saved_state)
 
 
+@pytest.mark.slow
 def test_the_queued_publisher_publishes_nothing_after_the_final_model(run):
     publisher, site = run.sites
     step = roll_back(run, site)

@@ -37,7 +37,7 @@ def test_four_fragments_are_reproduced(wire, feedback, overlap, alpha, tmp_path)
     assert len(check(MemoryRun(case, PLANS), tmp_path)) >= 9
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(4)
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["int8", "fp4_e3m0", "topk"])
 def test_two_islands_are_reproduced(wire, feedback, tmp_path):
@@ -45,7 +45,7 @@ def test_two_islands_are_reproduced(wire, feedback, tmp_path):
     assert len(check(MemoryRun(case, PLANS[:2]), tmp_path)) >= 9
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("islands", [2, 3])
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["int8", "fp4_e3m0", "topk"])
@@ -54,14 +54,14 @@ def test_as_many_fragments_as_steps_are_reproduced(wire, feedback, islands, tmp_
     assert {r.fragment for r in check(MemoryRun(case, EVEN[:islands]), tmp_path)} == set(range(8))
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["fp32", "bf16", "int4"])
 def test_the_other_codecs_are_reproduced(wire, feedback, tmp_path):
     check(MemoryRun(Case(wire=wire, feedback=feedback, fragments=4, overlap=3, alpha=0.5), PLANS), tmp_path)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["bf16", "int8", "int4", "fp4_e3m0", "topk"])
 def test_stochastic_rounding_is_reproduced(wire, feedback, tmp_path):
@@ -84,7 +84,7 @@ def test_whole_model_in_one_fragment_is_reproduced(case, tmp_path):
     check(MemoryRun(case, WIDE), tmp_path)
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("overlap", [0, 3])
 @pytest.mark.parametrize("wire", ["int8", "fp4_e3m0", "topk"])
 def test_the_residual_stays_where_it_is_in_a_failed_slot(wire, overlap, tmp_path):
@@ -95,6 +95,7 @@ def test_the_residual_stays_where_it_is_in_a_failed_slot(wire, overlap, tmp_path
         assert send.steps == 16 - overlap  # over the failed slot: its work is in slot 9
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("wire", ["int8", "fp4_e3m0", "topk"])
 def test_the_residual_of_an_island_that_heals_is_reset(wire, tmp_path):
     case = Case(wire=wire, feedback=True, fragments=4, alpha=0.5)

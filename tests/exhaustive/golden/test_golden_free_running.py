@@ -256,6 +256,7 @@ def compare(folder: Path, case: Case, plans: Sequence[Plan]) -> None:
             assert error < 1e-9, f"fragment {f}, its slot {slot}: relative error {error}"
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("weight", ["tokens", "steps", "equal"])
 @pytest.mark.parametrize("method", ["local_sgd", "diloco"])
 def test_a_linear_model_trains_as_simulated_over_ten_slots(method, weight, tmp_path):

@@ -19,12 +19,12 @@ EVERY_STEP = [Plan(1, 4, rows=2), Plan(2, 8, rows=3), Plan(3, 12, rows=1)]
 EVERY_SEVENTH = [Plan(7, 24, rows=2), Plan(5, 16, rows=3), Plan(6, 20, rows=1)]
 
 
-@pytest.mark.sample(6)
+@pytest.mark.ci
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("weight", ["tokens", "steps", "equal"])
 @pytest.mark.parametrize("plans", [EVERY_STEP, EVERY_SEVENTH], ids=["H1", "H7"])
 @pytest.mark.parametrize("islands", [2, 3])
 @pytest.mark.parametrize("method", ["local_sgd", "diloco"])
-@pytest.mark.quick
 def test_reference_reproduces_every_anchor_and_the_final_momentum(method, islands, plans, weight, tmp_path):
     case = Case(method, weight)
     run_memory(tmp_path, case, plans[:islands])
@@ -51,6 +51,7 @@ def test_unequal_windows_are_what_was_sent(tmp_path):
     assert sent[2] == [(6, 48)] * 3 + [(2, 16)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("fragments, overlap", [(1, 0), (2, 2)])
 def test_islands_of_a_run_with_a_sync_every_of_their_own_are_reproduced(fragments, overlap, tmp_path):
     case = Case(fragments=fragments, overlap=overlap, run=(10, 34))
@@ -66,6 +67,7 @@ def test_islands_of_a_run_with_a_sync_every_of_their_own_are_reproduced(fragment
         assert island.method.progress(island.step) == 34
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "case",
     [
@@ -81,6 +83,7 @@ def test_reference_reproduces_other_outer_settings(case, tmp_path):
     check_run(tmp_path, range(3), case.outer())
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("schedule", ["linear", "cosine"])
 @pytest.mark.parametrize("fragments, overlap", [(1, 0), (3, 1)])
 def test_reference_reproduces_a_schedule(schedule, fragments, overlap, tmp_path):

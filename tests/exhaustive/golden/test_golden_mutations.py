@@ -123,7 +123,7 @@ def run_of(case: Case) -> MemoryRun:
     return MemoryRun(case, PLANS if case.fragments == 1 else LONG_PLANS)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("case", sorted({fault.case for fault in FAULTS}, key=repr), ids=repr)
 def test_without_a_fault_the_comparison_passes(case: Case, tmp_path: Path):
     assert len(run_of(case).check(tmp_path)) >= 3

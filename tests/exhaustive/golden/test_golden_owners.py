@@ -38,7 +38,7 @@ def check(run: MemoryRun, folder: Path) -> list[Result]:
     return results
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("fragments, overlap", [(1, 0), (2, 1)])
 @FEEDBACK
 def test_float32_goes_through_owners_without_a_changed_bit(feedback, fragments, overlap, tmp_path):
@@ -50,7 +50,7 @@ def test_float32_goes_through_owners_without_a_changed_bit(feedback, fragments, 
     assert [r.digest for r in results] == [r.digest for r in without_owners]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("plans", [*slow(PLANS), UNEVEN], ids=["5", "6"])
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["int8", "bf16", "int4", "fp4_e3m0"])
@@ -71,7 +71,7 @@ def test_slices_without_a_value_change_nothing(feedback, tmp_path):
     assert len(ranges) == (3 if feedback else 0)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["int8", "fp4_e3m0"])
 def test_stochastic_rounding_is_reproduced(wire, feedback, tmp_path):

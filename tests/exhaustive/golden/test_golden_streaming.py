@@ -21,7 +21,7 @@ def check(folder: Path, case: Case, plans: list[Plan], coarse=None) -> list:
     return check_run(folder, range(len(plans)), case.outer(), paces=paces(plans), coarse=coarse)
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("islands", [*slow(2), 3, *slow(5)])
 @pytest.mark.parametrize("alpha", [0.0, 0.5])
 @pytest.mark.parametrize("overlap", [0, 1, 3, 7])
@@ -32,7 +32,7 @@ def test_four_fragments_are_reproduced(overlap, alpha, islands, tmp_path):
     assert len({result.digest for result in results}) == len(results) >= 9
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("islands", [2, 3, 5])
 def test_as_many_fragments_as_steps_are_reproduced(islands, tmp_path):
     results = check(tmp_path, Case(fragments=8, overlap=2), EVEN[:islands])

@@ -258,6 +258,7 @@ def altered(draw: st.DrawFn) -> tuple[str, str, bytes]:
     return method, path, json.dumps(whole).encode()
 
 
+@pytest.mark.slow
 @settings(EXAMPLES, max_examples=600)
 @given(kind=st.sampled_from(sorted(HUBS)), what=altered(), island=st.integers(0, 2))
 def test_messages_that_are_nearly_right(
@@ -267,6 +268,7 @@ def test_messages_that_are_nearly_right(
     harness.check(HUBS[kind](), method, path, headers=RIGHT.of(island, body), pieces=[body])
 
 
+@pytest.mark.slow
 @EXAMPLES
 @given(
     kind=st.sampled_from(["founding", "busy"]),

@@ -64,6 +64,7 @@ def test_a_cut_off_island_keeps_its_job_until_the_offline_timeout_and_loses_no_w
             assert site.method.loop.token_account.counts().lost == {}
 
 
+@pytest.mark.sample(2)
 @METHODS
 @WAYS
 def test_an_island_that_a_responding_hub_does_not_merge_restarts_and_then_gives_up(run_of, method, way):
@@ -131,7 +132,7 @@ def test_a_link_that_takes_many_intervals_is_no_fault(run_of, method, way):
         assert search.history.merges and actions(search) == [] and not search.stops
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @METHODS
 @WAYS
 def test_a_long_first_compilation_and_long_saves_are_no_fault(run_of, method, way):
@@ -144,6 +145,7 @@ def test_a_long_first_compilation_and_long_saves_are_no_fault(run_of, method, wa
         assert search.history.merges and actions(search) == [] and not search.stops
 
 
+@pytest.mark.sample(1)
 @WAYS
 def test_a_wait_for_another_island_is_no_fault_while_the_hub_responds(run_of, way):
     with run_of("diloco", way, (Spool, 4.0), slowdown=5) as search:
@@ -173,7 +175,7 @@ def test_a_long_download_through_a_spool_is_no_fault(run_of):
         assert actions(search) == [] and not search.stops
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @METHODS
 @WAYS
 @pytest.mark.parametrize("fault", ["dead link", "crash"])

@@ -248,6 +248,7 @@ KINDS = st.sampled_from(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(KINDS, BODIES, st.booleans()), min_size=1, max_size=12))
 @settings(max_examples=25)
 def test_well_formed_files_with_nonsense_in_them_change_nothing(tmp_path_factory, messages):

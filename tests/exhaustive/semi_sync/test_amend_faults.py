@@ -23,6 +23,7 @@ def changed(folder: Path, config: SemiSyncConfig, script=None) -> AmendedRun:
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "config",
     [CONFIG, replace(CONFIG, num_islands=3, fragments=2, overlap=7)],

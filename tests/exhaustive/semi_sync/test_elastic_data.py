@@ -122,6 +122,7 @@ def repeated_early(fleet):
     return early_repeats(fleet.merged.any(axis=0)[0], fleet.merged.shape[-1])
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("ending", ["walltime", "kill"])
 @pytest.mark.parametrize("first_s", [10, 30])
 @shapes("decoupled", "rebase", "blocking")

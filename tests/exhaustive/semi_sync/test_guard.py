@@ -193,7 +193,7 @@ def test_peers_reach_the_same_verdict_without_a_hub(islands, size):
     assert rejected == [False] * (islands - 1) + [True]
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "mixes", [("global", "global"), ("global", "pair"), ("global", "none")], ids="-".join
 )

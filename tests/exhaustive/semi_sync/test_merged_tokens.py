@@ -72,6 +72,7 @@ def test_clean_stops_with_a_healthy_hub_lose_nothing(fleet_of, seed):
     assert (epoch.consumed * TOKENS, epoch.lost) == (sum(site.trained for site in fleet.sites), 0)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("step", [42, 49, 50, 59])
 def test_all_steps_before_a_stop_reach_every_fragment(fleet_of, step):
     fleet = fleet_of([1], 60, sync_every=40, fragments=8)
@@ -100,6 +101,7 @@ def test_an_offline_island_leaves_and_its_progress_is_merged_after_the_restart(f
     assert fleet.check_accounts() == {} and fleet.arrived[:, 0].tolist() == [120, 120]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("queue_s", [0, 40])
 def test_error_feedback_survives_a_stop(fleet_of, queue_s, monkeypatch):
     """Top-k sends two of an island's three coordinates, and the residual holds the smallest."""
@@ -147,6 +149,7 @@ def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet
     assert "training continues" in caplog.text
 
 
+@pytest.mark.slow
 def test_an_island_whose_uploads_never_arrive_does_not_use_up_the_schedule(fleet_of):
     fleet = fleet_of([3, 1], 200, uploads=[0.2, 1e6])
     fleet.run()
@@ -154,6 +157,7 @@ def test_an_island_whose_uploads_never_arrive_does_not_use_up_the_schedule(fleet
     assert any("an upload to the hub at virtual" in warning for warning in fleet.status()["warnings"])
 
 
+@pytest.mark.slow
 def test_equal_islands_with_unequal_uploads_contribute_equally(fleet_of):
     fleet = fleet_of([1, 1, 1], 600, uploads=[2, 2, 8], sync_every=200, fragments=4, overlap=9)
     fleet.run()
@@ -181,6 +185,7 @@ def test_overwritten_steps_are_lost(fleet_of):
     assert any('apply = "rebase"' in warning for warning in fleet.status()["warnings"])
 
 
+@pytest.mark.slow
 def test_a_crash_before_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(fleet_of, monkeypatch):
     """The island's receipts are from several intervals after its checkpoint."""
     monkeypatch.setattr("torchtitan_diloco.outer.history.lineage.KEPT", 4)

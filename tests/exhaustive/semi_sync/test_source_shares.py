@@ -139,6 +139,7 @@ def test_each_source_gets_its_share_through_stops_kills_a_purge_and_a_stage(tmp_
         assert len({step for step, *_ in record.steps}) > 0.8 * len(record.steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 def test_a_cap_and_a_share_hold_at_a_hub_through_stages_and_stops(tmp_path, method):
     """Without the cap, "b" would have a quarter of the run. It may have a tenth, all in the first half."""

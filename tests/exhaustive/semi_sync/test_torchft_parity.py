@@ -242,7 +242,7 @@ def test_other_outer_optimizers(momentum, nesterov, tmp_path):
     compare(tmp_path, Setting(fragments=2, outer=outer), bitwise=False)
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(5)
 @pytest.mark.parametrize("alpha", [0.0, 0.5])
 @pytest.mark.parametrize(
     "fragments, sync_every, overlap", [(1, 6, 2), (2, 6, 0), (2, 6, 2), (3, 6, 1), (4, 8, 1), (3, 12, 3)]

@@ -250,6 +250,7 @@ def test_a_file_with_only_stages_takes_the_rest_from_the_runs_file(run: Path) ->
         main([str(run), "--stages-from", "stages.toml"])
 
 
+@pytest.mark.ci
 def test_the_request_for_stages_does_not_grow_with_the_sources(run: Path) -> None:
     sources = "".join(f'[[data.sources]]\npath = "language-{number}"\n' for number in range(1500))
     stages = STAGE + "[[stages]]\nat_tokens = 6000\nbatch_scale = 2\n"

@@ -130,7 +130,7 @@ def test_a_running_hub_serves_a_renewed_certificate_that_the_sites_trust():
     assert [str(name.value) for name in names] == ["127.0.0.1", "localhost", "::1"]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_hub_still_reaches_its_local_worker_after_a_renewal():
     files = {"tokens": "hub/tokens.toml", "cert": "hub/hub.pem", "key": "hub/hub.key"}
     (worker,) = start_pool(PoolConfig(1), WorkerEndpoint("127.0.0.1", 0, "run", "parts", **files))
@@ -210,6 +210,7 @@ def test_an_authority_made_with_openssl_can_renew():
         assert served_certificate(server).not_valid_after_utc == authority.not_valid_after_utc
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "words, message",
     [

@@ -255,6 +255,7 @@ def new_hub_folder(name):
     Path(name, f"{name}.toml").write_text(RUN.replace('kind = "hub"', names).replace('"own"', '"snellius"'))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("is_released", [False, True], ids=["new", "of 1.0.0"])
 def test_two_runs_share_a_sites_folder(is_released):
@@ -454,7 +455,7 @@ def test_the_backup_includes_rclones_configuration(tmp_path_factory, monkeypatch
     assert hub("init run.toml") == 0 and str(file) in Path("diloco-backup.sh").read_text()
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "old, new, words, message",
     [

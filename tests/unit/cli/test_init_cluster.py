@@ -63,7 +63,7 @@ def data_paths(file="run.toml"):
     return config.data.sources[0].prepare_from, config.model.hf_assets_path
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("model", ["", " --model llama3:8B"], ids=["150M", "8B"])
 @pytest.mark.parametrize("first, second", PAIRS)
 def test_no_pair_of_sites_gets_a_warning(first, second, model, command):
@@ -217,7 +217,7 @@ def batch_and_interval(command, options):
     ]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_batch_grows_before_the_interval_if_the_budget_allows_it(command):
     batch, every = batch_and_interval(command, "--wan 300Mbit,25ms --tokens 50B")
     assert batch == 2**21 and every > 20
@@ -263,7 +263,7 @@ def test_each_site_may_have_its_own_link_and_step_time(command):
     assert unequal / equal == pytest.approx(2 / 1.25, rel=0.02)
 
 
-@pytest.mark.sample(20)
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "options, message",
     [

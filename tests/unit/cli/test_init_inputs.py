@@ -92,7 +92,7 @@ def test_a_short_text_gets_its_own_tokenizer_and_about_three_epochs(text):
     assert api.init("run.toml", text="notes.txt") == Path("run.toml"), "the same tokenizer is trained again"
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(6)
 @pytest.mark.ci
 @pytest.mark.parametrize("recipe", SMALL_RECIPES)
 def test_every_small_recipe_keeps_its_method(recipe):
@@ -203,6 +203,7 @@ def test_a_large_pretrained_model_is_synced_in_fragments(per_fragment, fragments
     assert warnings() == []
 
 
+@pytest.mark.sample(9)
 @pytest.mark.ci
 @pytest.mark.parametrize("recipe", SMALL_RECIPES)
 def test_the_chosen_fragments_suit_every_recipe(recipe, monkeypatch):

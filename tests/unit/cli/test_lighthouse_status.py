@@ -84,7 +84,7 @@ def test_check_reports_a_site_without_data_until_the_run_has_finished(command):
     assert command("status run.toml --check", ended, Mark(1, 5, standing=200, ended=3.0)) == ""
 
 
-@pytest.mark.sample(3)
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "left_for, hours, verdict",
     [

@@ -221,7 +221,7 @@ def test_the_refusal_of_another_corpus_names_it_and_what_differs(command, hub):
     assert differing_values(mine, mine | {CORPUS_FACTS: {}}, ()) == {}
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "old, new, options, message",
     [

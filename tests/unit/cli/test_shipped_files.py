@@ -42,7 +42,7 @@ def load(tmp_path, monkeypatch):
     return written
 
 
-@pytest.mark.sample(7)
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("name", FILES)
 def test_validate_has_no_warning_or_note(name, load, monkeypatch):
     if "bundled:kjv" in FILES[name]:

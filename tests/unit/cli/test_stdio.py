@@ -71,6 +71,7 @@ def test_streams_are_given_back_and_may_be_absent(monkeypatch: pytest.MonkeyPatc
     assert sys.stdout is None and sys.stderr is before
 
 
+@pytest.mark.sample(3)
 @pytest.mark.real_processes
 @pytest.mark.parametrize("argv", [["run", "--help"], ["validate", "--help"], ["--help"], ["--version"]])
 @pytest.mark.parametrize("lost", [("stdout",), ("stdout", "stderr")])

@@ -141,6 +141,7 @@ def test_the_job_refuses_the_same_edits_in_the_same_words(command, key, value, m
     assert done.returncode and message in " ".join(done.stderr.split())
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "key, value",
     [
@@ -227,6 +228,7 @@ def test_a_corpus_may_move_and_may_be_absent(command):
     assert "later is new, and cannot be compared" in command(SUBMIT)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("words", ["hub init run.toml", "hub add run.toml 2"])
 def test_an_added_table_is_a_later_site(command, words):
     command("slurm cancel run.toml")  # an island has only one chain
@@ -261,7 +263,7 @@ def test_a_hub_that_is_silent_or_refuses_the_token_stops_no_site(command, monkey
         assert "was not compared with the hub's run" in command(SUBMIT)
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"own": 1, "terms": {"settings": 1}}', b"\xff\xfe{"])
 @pytest.mark.parametrize("name", ["outer.json", "model_record.json", "complete.json", "state.json"])
 def test_a_file_that_cannot_be_read_stops_no_site(command, name, content):

@@ -186,6 +186,7 @@ def test_failed_and_diverged_runs_stay_in_the_table_and_only_failed_ones_are_rep
     assert launcher.take() == [(2, 1), (2, 2)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("checkpoints", [True, False])
 def test_a_stopped_run_resumes_from_its_checkpoints_or_starts_over(launcher, checkpoints):

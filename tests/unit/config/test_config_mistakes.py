@@ -325,7 +325,7 @@ def test_settings_that_were_experimental_are_found_in_parallelism(tmp_path: Path
     assert found.endswith(f"write parallelism.{name}")
 
 
-@pytest.mark.sample(50)
+@pytest.mark.sample(40)
 @pytest.mark.parametrize(("text", "expected"), ONE_MISTAKE.values(), ids=ONE_MISTAKE.keys())
 def test_a_mistake_is_one_line_with_file_line_key_and_remedy(
     tmp_path: Path, text: str, expected: str

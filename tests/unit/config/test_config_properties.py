@@ -86,7 +86,7 @@ def load_config_unruled(tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPat
     return load_config(file).config
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @LENIENT
 @given(
     section=st.sampled_from([*sections(), "", "trainign"]),

@@ -120,7 +120,7 @@ def test_a_transport_of_a_plug_in_need_not_keep_pace(monkeypatch):
     assert config.semi_sync.apply == "rebase" and not config.semi_sync.keep_pace
 
 
-@pytest.mark.sample(9)
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "flags, key, value",
     [
@@ -261,7 +261,7 @@ def test_a_wrong_value_gives_one_error(flag):
     assert flag.partition("=")[0] in problem
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("flags", "is_noted"),
     [

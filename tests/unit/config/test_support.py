@@ -40,7 +40,7 @@ def test_every_transport_between_processes_has_a_row():
     assert {route.kind for route in ROUTES} == {kind for kind, t in TRANSPORTS.items() if not t.in_process}
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(3)
 @pytest.mark.ci
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.kind + route.flags.split(" ")[0])
 @pytest.mark.parametrize("method", COLUMNS)

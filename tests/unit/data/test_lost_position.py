@@ -15,6 +15,7 @@ from torchtitan_diloco.titan.loaders.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("method", ["diloco", "none"])
 def test_no_sample_is_read_twice_though_the_position_is_lost(

@@ -39,6 +39,7 @@ def test_seeds_and_epochs_give_unrelated_orders() -> None:
             assert np.count_nonzero(first == second) < 12
 
 
+@pytest.mark.ci
 def test_small_domains_are_shuffled_evenly() -> None:
     """All 6 orders of 3 items come up about equally often over many epochs (expected 500 each, 6 sigma = 122)."""
     orders = [tuple(permute(np.arange(3), 3, seed=5, epoch=epoch).tolist()) for epoch in range(3000)]

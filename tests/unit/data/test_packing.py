@@ -119,6 +119,7 @@ def rows_of_torchtitan(texts: list[str], tokenizer, seq_len: int, monkeypatch: p
         return [(row.as_input_dict(), row.labels) for row in loader if not row.padding_mask.any()]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "kind", ["plain", "no bos", "one token for both", "adds both itself", "pads and truncates"]

@@ -93,6 +93,7 @@ def test_a_journal_may_end_within_a_line(prepared):
     assert prepared("corpus") == prepared("unbroken")
 
 
+@pytest.mark.sample(5)
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", range(8))
 def test_any_sequence_of_faults_ends_with_the_bytes_of_an_unbroken_run(prepared, monkeypatch, seed):

@@ -123,7 +123,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.sample(6)
+@pytest.mark.sample(5)
 @pytest.mark.ci
 @pytest.mark.parametrize("fault", FAULTS)
 @gc_disabled()

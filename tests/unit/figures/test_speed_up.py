@@ -155,6 +155,7 @@ def test_the_docs_hold_the_tables_of_the_published_results():
     assert "\n".join(settings) + "\n\n" in (REPO / "benchmarks/speed_up/README.md").read_text()
 
 
+@pytest.mark.ci
 def test_the_readme_gives_the_speed_up_with_the_recipes_schedule():
     published = Comparison(Results(PUBLISHED, {}))
     assert published.search(arms.TUNED_ALONE)[0].items() >= FLEET_SCHEDULE.items()

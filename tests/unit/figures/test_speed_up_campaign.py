@@ -50,6 +50,7 @@ def test_each_arm_plans_for_what_the_calendar_allows_it(relay):
     assert hours[ALONE] == 5
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("site", range(3))
 def test_a_site_trains_as_many_tokens_per_second_with_torchft_and_holds_up_nobody(relay, site):
     def speed(run):

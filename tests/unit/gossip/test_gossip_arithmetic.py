@@ -29,7 +29,7 @@ def deltas_from(anchors, round_):
     return anchors - local
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "mix1, mix2, subset",
@@ -92,6 +92,7 @@ def test_pairs_are_mutual_and_islands_sit_out_in_turn():
     assert [counts[i,] for i in islands] == [10] * 5 and len(counts) == 15
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("mix1, share", [("global", 0.3), ("pair", 0.7)])
 def test_a_codec_encodes_only_differences(mix1, share):

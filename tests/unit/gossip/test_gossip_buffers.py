@@ -39,8 +39,8 @@ def heads(islands):
     return torch.stack([torch.from_numpy(values[SIZE:]) for one in islands for values in one.after.values()])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
-@pytest.mark.sample(3)
 @pytest.mark.parametrize("wire", ["fp32", "int4"])
 @pytest.mark.parametrize(
     "mixes", [{}, {"mix2": "none"}, {"mix1": "pair"}, {"mix2": "global"}, {"mix2_subset": ["body"]}], ids=str

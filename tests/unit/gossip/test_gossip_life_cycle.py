@@ -55,6 +55,7 @@ def test_an_island_uses_its_own_delta_if_the_partners_is_lost_or_invalid(damage)
     assert missed(islands[1]) == {0: [0]} and agree(islands)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("round_", [1, 3], ids=["mix1", "final"])
 def test_a_global_average_survives_a_broken_link(round_):
     islands = run_all(islands_of(config_of(4), 3 * H, mailbox=damaging(turn_of(round_), cut)))

@@ -64,6 +64,7 @@ class Simulation:
         return self.backlog.alert
 
 
+@pytest.mark.sample(3)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("method", "effect"), [("decoupled", "syncs are late or skipped"), ("diloco", "islands wait for it")]

@@ -42,6 +42,7 @@ def test_a_site_without_the_weights_does_not_start_the_run_after_its_timeout(fle
     assert [site.method.outer.origin for site in fleet.sites] == [state.origin] * 2
 
 
+@pytest.mark.ci
 def test_pretrained_weights_are_refused_once_the_run_has_begun_without_them(fleet):
     def join_late():
         with pytest.raises(UserError, match="but the run began with random weights"):

@@ -77,6 +77,7 @@ def test_a_hub_that_has_served_is_restarted_with_growing_delays(supervise, caplo
     assert [record.args[1] for record in caplog.records] == [0.01, 0.02, 0.03]
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "step, code",
     [
@@ -101,7 +102,7 @@ def test_a_command_that_cannot_be_started_is_a_failed_start(supervise, caplog):
     assert "cannot be started" in caplog.text
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "freeze, message",

@@ -56,7 +56,7 @@ def test_a_new_site_gets_the_defaults_and_joins_as_the_same_incarnation(kind: st
     assert site.statuses == [(2, "committed")]
 
 
-@pytest.mark.sample(1)
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("source", [DefaultsSource.ORIGIN, DefaultsSource.RUN])
 def test_a_waiting_island_yields_to_a_later_one_with_a_higher_source(

@@ -43,6 +43,7 @@ def test_a_run_says_if_it_ends_with_every_island_on_probation(tmp_path, states, 
     assert active(tmp_path, *logs) == kinds
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 def test_status_check_fails_after_such_a_run(tmp_path, capsys, method):

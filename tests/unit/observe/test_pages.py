@@ -96,7 +96,7 @@ def test_the_dashboard_needs_the_token_updates_and_shows_an_outage(browser, tmp_
             server.kill()
 
 
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [360, 1400])
 def test_the_dashboard_of_a_hundred_languages(tmp_path, width):
     run, token = tmp_path / "run", tmp_path / "token"

@@ -58,6 +58,7 @@ def test_a_folder_of_an_unversioned_release_shows_no_exact_version(release: str,
     assert status(scenario.RUN) == (UNVERSIONED if release == "20a7717" else None, [UNVERSIONED])
 
 
+@pytest.mark.ci
 def test_an_upgraded_run_shows_the_new_versions_from_every_source(status: Any) -> None:
     unpack("20a7717")
     shutil.copytree(scenario.ISLAND, "site/island-1")

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -114,6 +115,7 @@ def test_what_changes_later_leaves_earlier_slots_where_they_are(
         assert abs(apart * clock.fragments - held[-1]) < clock.fragments
 
 
+@pytest.mark.ci
 @settings(max_examples=50)
 @given(changed_clocks())
 def test_every_island_meets_the_slots_of_a_run_that_has_changed(

@@ -79,6 +79,7 @@ def test_an_island_that_learns_of_the_end_while_it_stops_saves_the_final_model(
     assert site.done and [weight.tolist() for weight in site.learner.model] == anchors
 
 
+@pytest.mark.sample(4)
 @pytest.mark.ci
 @pytest.mark.parametrize("mode", MODES)
 def test_the_run_ends_when_the_budget_is_merged_whatever_its_steps(network, tmp_path, mode):
@@ -107,6 +108,7 @@ def test_a_smaller_fleet_trains_longer_and_a_queued_island_finds_the_run_finishe
     assert_ended(fleet, BUDGET)
 
 
+@pytest.mark.ci
 @some_modes
 def test_a_finished_run_continues_with_a_higher_budget(network, tmp_path, mode):
     fleet = fleet_of(network, tmp_path, mode)

@@ -35,7 +35,7 @@ def bytes_of(encoded, segments, parts, part):
     return torch.cat([encoded[e.start : e.stop] for e in extents if e.rank == part.rank])
 
 
-@pytest.mark.sample(30)
+@pytest.mark.sample(40)
 @pytest.mark.parametrize("codec", CODECS, ids=lambda codec: codec.wire)
 @pytest.mark.parametrize(
     ("islands", "moment"), [(2, 0), (5, 0), (3, 1)], ids=["whole", "sliced", "per-tensor"]

@@ -51,6 +51,7 @@ def go_on(turns: Turns, models: list[Bare], methods: list[DiLoCo], steps: range)
     turns.run([partial(train, i, models[i], methods[i], steps) for i in range(ISLANDS)])
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kept", [True, False], ids=["kept", "lost"])
 def test_owners_continue_from_a_checkpoint_with_their_residuals(kept, tmp_path):
     """All islands stop after step 5, between two slots, and come back; without these residuals the bits would be others."""

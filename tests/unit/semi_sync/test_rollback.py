@@ -103,6 +103,7 @@ def run(request, tmp_path, monkeypatch):
 WAYS = pytest.mark.parametrize("way", [Run.at_hub, pytest.param(Run.by_request, marks=pytest.mark.slow)])
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("way", [Run.at_hub, Run.by_request])
 def test_training_islands_follow_without_a_restart(run, way):
@@ -135,6 +136,7 @@ def test_nothing_of_the_discarded_history_returns_from_the_error_feedback(method
         run.check()
 
 
+@pytest.mark.ci
 @WAYS
 def test_skipped_samples_are_lost_and_none_is_read_twice(run, way):
     run.clock.at(60, partial(way, run, 24, skip=True))
@@ -254,6 +256,7 @@ def test_an_amendment_of_the_discarded_history_is_not_adopted_again(run):
     assert run.events(1, "amend") and not run.state.amendments and not asked(run.folder / "island-0")
 
 
+@pytest.mark.ci
 def test_the_first_step_after_a_rollback_has_the_earlier_mixture(run, monkeypatch):
     learner = type(run.sites[0].learner)
     weights = {}  # by loader

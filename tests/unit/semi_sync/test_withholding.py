@@ -60,6 +60,7 @@ def fleet_of(tmp_path):
         yield make
 
 
+@pytest.mark.sample(3)
 @pytest.mark.ci
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("high", [range(49, 53), range(45, 53)], ids=["short", "long"])
@@ -123,7 +124,7 @@ def test_the_final_slots_of_a_probation_load_the_anchors_once(fleet_of, monkeypa
     assert fleet.run() == ["done"] and steps.count(32) == 1
 
 
-@pytest.mark.sample(4)
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("fragments, overlap, every", [(1, 0, 2), (1, 0, 8), (1, 3, 8), (2, 0, 4), (2, 1, 4)])
 @pytest.mark.parametrize("jump", [15, 16, 23, 24])
 @pytest.mark.parametrize("peers", [0, 1])
@@ -140,6 +141,7 @@ def test_a_wait_may_pass_later_slots_and_the_end_of_a_token_budget(
     assert audit_run([tmp_path]).problems == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("jump, restarts", [(9, 99), (10, 11), (20, 99)])
 def test_a_gossip_round_waits_for_the_verdict(tmp_path, jump, restarts):
     jumping = Island(
@@ -290,8 +292,8 @@ def test_a_run_that_ends_in_a_probation_ends_with_the_anchors(fleet_of, tmp_path
     assert audit_run([tmp_path]).problems == []
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("slowdown", [1.0, 3.0, 9.0])
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_a_probation_piles_up_no_progress_and_allows_a_usual_gap(

@@ -66,7 +66,7 @@ def test_the_warning_leaves_the_shortest_job_time_to_train(submit):
     assert submit("--slurm.time_min=8:00")["--signal"] == "B:USR1@120"
 
 
-@pytest.mark.sample(3)
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "settings, error",
     [
@@ -81,12 +81,14 @@ def test_settings_that_cannot_take_effect_are_refused(submit, settings, error):
     assert error in submit(*settings, code=2)
 
 
+@pytest.mark.ci
 def test_an_unknown_gpu_needs_a_time_min(submit):
     Path("sites/bare.toml").write_text('gpu = "new"\n')
     assert "slurm.time_min: set it" in submit(code=2)
     assert submit("--slurm.time_min=90")["--time-min"] == "90"
 
 
+@pytest.mark.ci
 def test_an_island_that_joins_later_has_a_shortest_job_too(submit, capsys):
     joins = RUN.replace('"diloco", num_islands = 2', '"decoupled", num_islands = 1')
     joins += 'training.tokens = "20B"\ndata.sources = [{ path = "data/kjv" }]\n'

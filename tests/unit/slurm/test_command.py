@@ -106,8 +106,8 @@ def test_of_a_chain_that_is_too_long_what_slurm_takes_is_kept(
     assert (code, said) == (2, "error: sbatch failed: QOSMaxSubmitJobPerUserLimit\n")
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
-@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "site, settings, said",
     [

@@ -173,7 +173,7 @@ def test_a_python_that_hangs_is_waited_for_in_the_queue(job: FakeSlurm) -> None:
     assert job.calls("scontrol")[-1] == "update JobId=40123 StartTime=now+10minutes"
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_start_up_that_hangs_is_restarted_but_a_built_trainer_has_no_limit(job: FakeSlurm) -> None:
     """The limit is 60 s, which the fake ``sleep`` shortens. The second launch outlasts it."""
     rank = (
@@ -232,7 +232,7 @@ def test_a_job_that_is_drained_while_it_starts_does_not_train(job: FakeSlurm) ->
     assert job.calls("srun") == []
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("is_resubmitted", [False, True])
 @pytest.mark.parametrize("end", ["resume", "fatal", 'resume why "$TORCHTITAN_DILOCO_INCARNATION" "" hub'])

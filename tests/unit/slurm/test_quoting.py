@@ -61,7 +61,7 @@ def text_keys() -> list[tuple[str, bool]]:
     return found
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(4)
 @pytest.mark.ci
 @pytest.mark.parametrize("key, is_list", text_keys())
 def test_no_text_is_executed(key: str, is_list: bool, capsys: Capture) -> None:

@@ -256,6 +256,7 @@ def test_only_sizes_that_can_resume_are_used(settings: str, counts: tuple[int, .
     assert node_counts(config, nodes=4, ranks=4) == counts
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "settings, code, words",
     [

@@ -168,6 +168,7 @@ def test_an_island_links_the_global_state_of_its_checkpoints(run):
     assert (last.path / "anchor.0.safetensors").samefile(folder / "step-14/anchor.0.safetensors")
 
 
+@pytest.mark.slow
 def test_eval_reads_a_milestone_whose_checkpoint_is_gone(run, tmp_path, capsys):
     path = run / "island-0/checkpoint/milestones/step-4"
     for result in (evaluate(run, "--step", "4"), evaluate(path)):

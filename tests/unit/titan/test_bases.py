@@ -13,7 +13,7 @@ from torchtitan_diloco.titan.generate_catalog import without_hardware
 from torchtitan_diloco.util.versions import INSTALL_03, TITAN_03
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(4)
 @pytest.mark.ci
 @pytest.mark.parametrize("base", bases())
 def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

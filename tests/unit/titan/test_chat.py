@@ -66,7 +66,7 @@ def test_an_island_gets_the_same_half_on_either_version_and_resumes_in_it(
     assert answers(tmp_path, f"island.id={island}", "training.steps=16", "checkpoint.load_step=9") == seen[9:]
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_an_appended_conversation_stops_the_job_until_the_data_may_begin_again(tmp_path: Path) -> None:
     one = "semi_sync.num_islands=1"
     again = 'checkpoint.exclude_from_loading=["dataloader"]'

@@ -35,7 +35,7 @@ def sibling(**changes):
     return "--model.hf_config=sibling.json"
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(8)
 @pytest.mark.parametrize(
     "family, old, new, names",
     [

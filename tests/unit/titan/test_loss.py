@@ -47,6 +47,7 @@ def test_gradients_include_the_penalty_and_the_value_excludes_it(chunks: int) ->
     assert np.asarray(head.weight.grad) == pytest.approx(np.einsum("blv,bld->vd", gradient, x) / 6, abs=1e-6)
 
 
+@pytest.mark.ci
 def test_the_chunked_loss_takes_any_sequence_length(tmp_path) -> None:
     run = held_out_run.write_run(tmp_path / "run")
     with tiny.single_rank():

@@ -48,6 +48,7 @@ def test_curves_stay_whole_when_a_restart_validates_before_it_logs_a_loss(tmp_pa
     assert logged_steps(tmp_path, 4) == [[1, 4, 8], [1, 2, 4, 6, 8]]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("log_freq, expected", [(1, [1, 2, 3, 4, 5, 6, 7, 8]), (4, [1, 4, 8])])
 def test_curves_stay_whole_when_a_heal_goes_back(log_freq: int, expected: list[int], tmp_path: Path) -> None:

@@ -164,6 +164,7 @@ def job(tmp_path, monkeypatch):
     return job
 
 
+@pytest.mark.slow
 def test_a_model_that_needs_the_trainer_is_compared_there_and_trains_as_before(job, monkeypatch):
     first, result = job(Scaled)
     assert not differences(first, job(Scaled, 1.0, "--debug.seed=7", "--training.dtype=bfloat16")[0], ())
@@ -172,6 +173,7 @@ def test_a_model_that_needs_the_trainer_is_compared_there_and_trains_as_before(j
     assert job(Scaled)[1] == result
 
 
+@pytest.mark.slow
 def test_a_model_that_cannot_score_the_tokens_at_all_is_compared_by_its_code(job):
     first, _ = job(OnlyTrained)
     assert not first[MODEL_OUTPUTS]["losses"] and not differences(first, job(OnlyTrained)[0], ())

@@ -87,6 +87,7 @@ def test_emulated_products_are_float32_and_give_nearly_the_same_update(shape):
     assert (updates[1] - updates[0]).norm() < 0.02 * updates[0].norm()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(("native", "emulate"), [(False, True), (False, False), (True, True)])
 def test_products_are_emulated_only_on_request_and_without_instructions(
@@ -209,8 +210,7 @@ def test_bfloat16_weights_decay_as_float32_weights_do():
     assert final_norm(torch.bfloat16, 0.5) < 0.96 * final_norm(torch.bfloat16, 0.0)
 
 
-@pytest.mark.sample(1)
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("before, after", [("AdamW", "Muon"), ("Muon", "AdamW"), ("Muon", "Muon")])
 def test_a_warm_start_announces_what_it_drops_and_starts_another_optimizer_fresh(tmp_path, before, after):
     run = held_out_run.write_run(tmp_path / "run", layers=2, semi_sync='method = "diloco", sync_every = 4')

@@ -204,6 +204,7 @@ def test_the_trainer_prints_and_saves_its_settings(use):
     assert json.loads((ISLAND / "settings.json").read_text())["training"]["steps"] == 4
 
 
+@pytest.mark.slow
 def test_the_teams_components_do_their_work_and_resume_exactly(use):
     use(*team.EXTENSIONS, with_checkpointer)
     whole = train_island("--job.name=whole")
@@ -265,6 +266,7 @@ def test_what_a_trainer_does_after_its_loop_is_not_skipped(use):
     assert Path("report").read_text() == "4"
 
 
+@pytest.mark.slow
 def test_a_loader_that_ends_saves_the_last_step(use):
     use(with_text_loader)
     steps = train_island(
@@ -351,6 +353,7 @@ def test_a_loaders_jsonl_file_is_not_taken_for_conversations(use):
     )
 
 
+@pytest.mark.slow
 def test_values_that_no_file_can_hold_survive_the_saved_configuration(use):
     def exotic(config):
         part(config, "lr_scheduler").decay_type = "inverse_sqrt"
@@ -397,6 +400,7 @@ class Clashing(Trainer):
         self.method = "ours"
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize(
     "change, text, message",
     [
@@ -651,6 +655,7 @@ def test_only_the_same_first_sequence_at_another_island_is_a_difference(other, i
 # ---- export, eval and generate -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("method", ["none", "diloco"])
 def test_the_export_has_exactly_the_trained_model(use, method, capsys, monkeypatch):
     use()

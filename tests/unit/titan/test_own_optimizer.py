@@ -50,6 +50,7 @@ def train(tmp_path, monkeypatch):
     return train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "factory, flags",
     [
@@ -102,6 +103,7 @@ def schedule_free(groups):
     return optimizer
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "factory, name", [(keeping.InClosure, "InClosure"), (schedule_free, "ScheduleFreeAdamW")]
 )
@@ -143,6 +145,7 @@ def test_an_optimizer_that_cannot_be_tried_trains_as_if_it_were_not_watched(trai
     assert watched == train(keeping.Sign, *SHORT_OUTER_STEP, *flags)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("flags", [("--semi_sync.fragments=1", "--semi_sync.overlap=0"), REBASED])
 def test_an_optimizer_that_cannot_be_tried_is_refused_once_it_undoes_a_sync(train, flags):
     with pytest.raises(UserError, match="a step of the optimizer BuiltOnce has undone a sync"):

@@ -66,7 +66,7 @@ def test_each_parameter_gets_the_values_of_its_first_match(name):
             assert found == (1.0, 0.1, 0.9)
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["AdamW", pytest.param("Muon", marks=pytest.mark.slow)])
 def test_groups_added_at_a_resume_keep_the_optimizer_state(name, tmp_path):
     run = held_out_run.write_run(tmp_path / "run", semi_sync=DILOCO)

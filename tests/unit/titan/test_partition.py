@@ -102,6 +102,7 @@ def test_fewer_documents_than_readers_are_refused() -> None:
         loader_of(Reader(rank=0, ranks=2, islands=2), infinite=True)
 
 
+@pytest.mark.ci
 def test_the_trainer_reads_its_island_s_part_and_resumes_in_it(tmp_path: Path) -> None:
     assert train(tmp_path, 2, SECOND_OF_TWO) == [12, 13]
     assert train(tmp_path, 4, SECOND_OF_TWO) == [14, 15]

@@ -45,6 +45,8 @@ def with_foreach() -> Any:
     return config
 
 
+@pytest.mark.ci
+@pytest.mark.sample(3)
 @pytest.mark.parametrize(
     "options, expected",
     [

@@ -57,6 +57,7 @@ def validate(file: Path, *overrides: str) -> str:
     return "\n".join(finding.line for finding in findings.check(load_config(file, list(overrides))))
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "run",
     [

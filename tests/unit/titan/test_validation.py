@@ -103,7 +103,7 @@ def test_an_earlier_loss_is_not_reported_as_the_final_one(tmp_path) -> None:
     assert "the final model was not validated" in warnings
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_job_that_has_only_the_last_exchange_left_validates_once(tmp_path) -> None:
     reference = train(write_run(tmp_path / "reference", semi_sync=BLOCKING), "--training.steps=4")
     run = write_run(tmp_path / "run", semi_sync=BLOCKING)

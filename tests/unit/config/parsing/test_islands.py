@@ -252,7 +252,7 @@ def test_an_unknown_island_lists_those_there_are(tmp_path: Path) -> None:
     assert found == "command line: island.id: no [[islands]] table has the id 5; there are 0, 1"
 
 
-@pytest.mark.sample(100)
+@pytest.mark.sample(50)
 @pytest.mark.ci
 @pytest.mark.parametrize("key", sorted(set(keys()) - {"islands", "job.base"}))
 def test_every_key_is_an_islands_own_or_refused_with_the_reason(key: str, tmp_path: Path) -> None:
@@ -395,7 +395,7 @@ def test_islands_on_the_command_line(tmp_path: Path) -> None:
     assert found.startswith("command line: islands[0].training.gc_frec: unknown key")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @settings(max_examples=150, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 def test_any_change_to_the_tables_is_taken_or_named(

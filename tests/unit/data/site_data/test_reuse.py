@@ -123,6 +123,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.sample(2)
 @pytest.mark.ci
 @pytest.mark.parametrize("before", ["part", "web", ".web.renewed"])
 def test_a_killed_renewal_loses_no_part(site, shards, monkeypatch, before):

@@ -184,6 +184,7 @@ def test_a_reset_connection_does_not_fail_the_next_transfer_of_its_thread(hub, m
         assert response(reader) == (200, DATA)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("ending", ["timeout", "shutdown"])
 def test_stalled_transfers_give_their_threads_back(hub, ending, monkeypatch):
     if ending == "timeout":

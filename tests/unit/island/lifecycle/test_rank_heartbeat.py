@@ -30,6 +30,7 @@ class Rank:
         return self.store.multi_get(keys)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("victim", [1, 2])
 def test_the_gateway_detects_a_stalled_rank(victim: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,7 +52,7 @@ def test_fp32_bytes_are_the_values():
     assert torch.equal(buffer, values.view(torch.uint8)) and torch.equal(out, values)
 
 
-@pytest.mark.sample(80)
+@pytest.mark.sample(40)
 @pytest.mark.parametrize("wire", WIRES, ids=name_of)
 @pytest.mark.parametrize("numel", [0, 1, 2, 63, 64, 65, 4095, 4097, 8192, 20001])
 def test_bytes_and_decoded_bits_are_the_references(wire, numel):
@@ -63,7 +63,7 @@ def test_bytes_and_decoded_bits_are_the_references(wire, numel):
         check_wire(wire, values)
 
 
-@pytest.mark.sample(80)
+@pytest.mark.sample(40)
 @pytest.mark.ci
 @pytest.mark.parametrize("wire", STOCHASTIC, ids=name_of)
 @pytest.mark.parametrize("numel", [1, 65, 4097, 20001])

@@ -30,6 +30,7 @@ def absmax_of_block(values: torch.Tensor, block: int) -> torch.Tensor:
     return rows.amax(1).repeat_interleave(block)[: len(values)]
 
 
+@pytest.mark.ci
 @settings(max_examples=150)
 @given(VECTORS, st.sampled_from(["int8", "int4"]), st.sampled_from([2, 8, 64]), st.booleans())
 def test_integers_err_by_half_a_step_or_a_whole_one_when_stochastic(numbers, wire, block, stochastic):
@@ -44,6 +45,7 @@ def test_integers_err_by_half_a_step_or_a_whole_one_when_stochastic(numbers, wir
     assert bool(((out.double() - values.double()).abs() <= bound).all())
 
 
+@pytest.mark.ci
 @settings(max_examples=150)
 @given(VECTORS, st.sampled_from([2, 8, 32]), st.booleans())
 def test_fp4_errs_by_a_third_or_by_a_whole_gap_when_stochastic(numbers, block, stochastic):

@@ -42,8 +42,8 @@ def restore_threads():
     torch.set_num_threads(before)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.ci
-@pytest.mark.sample(5)
 @pytest.mark.parametrize(
     ("form", "threads"),
     [

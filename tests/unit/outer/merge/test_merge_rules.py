@@ -143,7 +143,7 @@ def test_merged_payloads_match_numpy(rule):
     np.testing.assert_allclose(merged.whole(), expected(rule), atol=1e-5)
 
 
-@pytest.mark.sample(3)
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "wire",
     [pytest.param(w, marks=[pytest.mark.slow] * (w == "topk_2bit")) for w in names.SHIPPED[names.WIRE]],

@@ -86,8 +86,7 @@ def anchor_of(fleet):
     return states[0].states[0].anchor.numpy()
 
 
-@pytest.mark.ci
-@pytest.mark.sample(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 @pytest.mark.parametrize("islands, arrived", [(1, 1.0), (2, 0.94)])
 def test_a_second_island_adds_its_progress_instead_of_halving_the_first_ones(

@@ -267,7 +267,7 @@ def test_with_several_backward_passes_the_gradients_travel_once(address, tmp_pat
     ]
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     "other, sentence",
     [

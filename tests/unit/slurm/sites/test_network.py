@@ -35,6 +35,7 @@ def test_gloo_between_two_centres_is_refused_and_a_hub_proposed(validate) -> Non
     )
 
 
+@pytest.mark.sample(3)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "sites, settings",

@@ -261,7 +261,7 @@ def test_every_rank_reads_the_same_files_and_names(model, layout):
     require_transformers_loss(model, model)
 
 
-@pytest.mark.sample(10)
+@pytest.mark.sample(8)
 @pytest.mark.ci
 @pytest.mark.parametrize("layout", REFUSED)
 def test_a_layout_is_refused_by_every_command(model, layout):

@@ -40,6 +40,7 @@ def poisoned(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[list[
     return folder, kept
 
 
+@pytest.mark.ci
 def test_no_checkpoint_is_written_while_a_weight_is_not_finite(
     poisoned: tuple[Path, list[list[str]]],
 ) -> None:

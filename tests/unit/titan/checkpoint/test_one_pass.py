@@ -178,6 +178,7 @@ def from_step_4(island: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[
     return train(folder, 8)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("file", [SHARD, "momentum.0.safetensors"])
 def test_after_damage_the_island_trains_as_if_it_had_only_the_earlier_checkpoint(

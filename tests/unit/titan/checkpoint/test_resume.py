@@ -66,6 +66,7 @@ def test_one_value_for_every_step_in_tensorboard_after_going_on_from_an_older_on
         assert [value.step for value in curves.Scalars(tag)] == sorted(expected), tag
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize("to", [8, 4])
 def test_an_island_that_went_back_to_another_s_state_resumes_from_there_and_not_from_a_later_step_of_its_own(

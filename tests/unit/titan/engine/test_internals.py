@@ -58,6 +58,7 @@ def test_wandb_gets_the_steps_and_training_survives_its_failure(is_reachable: bo
     assert len(inner_events(tmp_path)) == 3
 
 
+@pytest.mark.ci
 def test_every_flavor_has_the_identity_that_it_has_on_03() -> None:
     """Islands compare it when they join and resume. The digest is of the same lines on TorchTitan 0.3."""
     lines = [

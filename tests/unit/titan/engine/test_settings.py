@@ -87,7 +87,7 @@ def other_values(key: str) -> list[Any]:
     return [{"bool": not value, "int": 4 if value == 2 else 2, "float": 0.25, "str": "other"}[kind.base]]
 
 
-@pytest.mark.sample(30)
+@pytest.mark.sample(20)
 @pytest.mark.parametrize(
     "key", [key for key in keys() if key.startswith(SECTIONS) and key not in NOT_IN_THE_CONFIG]
 )

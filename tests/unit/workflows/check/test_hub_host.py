@@ -45,6 +45,7 @@ def test_a_host_keeps_up_with_slow_steps_and_not_with_fast_ones(preflight):
     assert "more or faster cores" in shown and "faster disk" in shown
 
 
+@pytest.mark.ci
 def test_a_slow_rule_counts_with_the_shapes_of_the_real_model(preflight):
     assert (
         preflight(RECIPE, "--hub", "--step-s=10", "--semi_sync.merge.method=iso_c")[1]["CPU keeps up"]

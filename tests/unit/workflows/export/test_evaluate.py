@@ -30,10 +30,12 @@ def run(trained: tuple[Path, dict[str, Any]]) -> Path:
     return trained[0]
 
 
+@pytest.mark.ci
 def test_validation_does_not_change_training(trained: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
     assert train(write_run(tmp_path / "run"), "--validation.enable=false") == trained[1]
 
 
+@pytest.mark.ci
 def test_an_interrupted_validation_restores_the_local_parameters(
     trained: tuple[Path, dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,6 +69,7 @@ def test_eval_reproduces_the_validation_loss(run: Path, step: int, options: tupl
     }
 
 
+@pytest.mark.ci
 def test_a_prepared_corpus_validates_a_run_without_anchors(run: Path, tmp_path: Path) -> None:
     other, corpus = write_run(tmp_path / "run", semi_sync='method = "none"'), str(run / "corpus")
     train(other, "--validation.dataset_path", corpus, "--validation.steps=2", "--training.steps=2")

@@ -32,7 +32,7 @@ def save_model(folder: Path, kind: str, **options: object) -> Path:
     return folder
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.ci
 @pytest.mark.parametrize(
     "kind, options",
@@ -98,6 +98,7 @@ def test_a_tensor_without_a_place_in_the_model_is_refused_unless_it_is_listed(tm
     assert "only the first 1 of 2 layers" in warning
 
 
+@pytest.mark.ci
 def test_rope_theta_of_loaded_weights_changes_only_if_it_is_set(tmp_path: Path) -> None:
     model = save_model(tmp_path / "model", "llama")
     fields = json.loads((model / "config.json").read_text())

@@ -56,6 +56,7 @@ def test_every_rule_has_a_cost_of_its_own():
     assert len({merge_s(rule, (64, 256), 3, 16) for rule in SHIPPED[MERGE]}) == len(SHIPPED[MERGE])
 
 
+@pytest.mark.ci
 def test_a_rule_that_outlasts_the_round_is_the_bottleneck_and_a_warning(plan):
     exact = plan("iso_c", "--merge-threads 32")
     assert exact["bottleneck"] == "merge rule" and 'use "iso_c_fast"' in warning(exact)

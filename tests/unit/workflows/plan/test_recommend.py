@@ -95,6 +95,7 @@ def test_decoupled_overwrites_the_steps_of_its_delay_whatever_the_overlap(planne
     assert found["recommendation"]["settings"]["semi_sync.decoupled.apply"] == "rebase"
 
 
+@pytest.mark.ci
 def test_the_delay_is_the_longer_of_the_exchange_and_the_overlap(planned):
     blocking = planned(FAST, BLOCKING)
     assert blocking["delay_s"] == pytest.approx(sum(blocking["exchange_s"].values()))
@@ -184,8 +185,8 @@ def test_a_recommendation_that_raises_h_says_what_that_may_cost(planned, options
 TINY = "--model.flavor debugmodel --training.seq_len 128 --training.steps 800"
 
 
+@pytest.mark.sample(1)
 @pytest.mark.ci
-@pytest.mark.sample(2)
 @pytest.mark.parametrize("more", ["", f'method = "decoupled"\n{HUB}'], ids=["diloco", "decoupled"])
 @pytest.mark.parametrize(
     "options", [f"{TINY} --wan 2Gbit,25ms --step-s 0.00001", "--wan 10Mbit,50ms --step-s 0.1"]

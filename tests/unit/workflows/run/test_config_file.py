@@ -11,6 +11,7 @@ from torchtitan_diloco.workflows.run.launch import _config_text
 KEY = "training.mixed_precision_param"
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "text, overrides, chosen",
     [
