@@ -73,7 +73,7 @@ FAULTS = [
     Fault("stale anchor", state, "anchor=advance.anchor", "anchor=old.anchor", PLAIN),
     Fault("momentum not kept", state, "momentum=advance.momentum", "momentum=None", PLAIN),
     Fault("momentum one slot late", state, "momentum=advance.momentum", "momentum=old.momentum", PLAIN),
-    Fault("digest of the old anchor", state, "anchor_checksum.digest()", "state.digest", PLAIN),
+    Fault("digest of the old anchor", state, "of_anchor.checksum.digest()", "state.digest", PLAIN),
     Fault("version not counted", state, "version=old.version + 1", "version=old.version", PLAIN),
     Fault("lineage without its history", state, "link(old.lineage, slot", 'link("", slot', PLAIN),
     Fault("committed tokens not added up", state, "tokens=old.tokens + tokens", "tokens=tokens", PLAIN),
